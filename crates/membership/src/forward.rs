@@ -16,6 +16,7 @@ use hyper_util::rt::TokioIo;
 use node::peers::Stream;
 use types::NodeId;
 
+use crate::capacity::Phase;
 use crate::{ClusterError, Membership};
 
 /// ALPN protocol ID of the connections that carry API requests between nodes.
@@ -102,6 +103,13 @@ impl Membership {
         let state = self.consensus.stale();
         let others = state.nodes.iter().filter(|(id, node)| **id != self.node && node.life != Life::Lost);
         others.map(|(id, _)| *id).collect()
+    }
+
+    /// Returns whether a node has completed a stop and left no machine behind, so that its silence hides none.
+    #[must_use]
+    pub fn has_stopped_empty(&self, node: NodeId) -> bool {
+        let state = self.consensus.stale();
+        state.nodes.get(&node).is_some_and(|node| Phase::of(node) == Phase::Closed && node.local.machines == 0)
     }
 }
 

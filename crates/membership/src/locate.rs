@@ -94,6 +94,7 @@ impl Membership {
                 _ => {}
             }
         }
+        silent.retain(|node| !self.has_stopped_empty(*node));
         let given = || format!("{machine:.64}");
         match (found.as_slice(), silent.first()) {
             ([], None) => Ok(None),

@@ -9,7 +9,7 @@ use ::node::{NodeError, Service, metrics};
 use api::Caller;
 use coordinator::{NodeSettings, Services};
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use types::{NodeId, Tenant};
 use uuid::Uuid;
 
@@ -36,6 +36,8 @@ struct Shared {
     tenant_streams: Mutex<HashMap<Tenant, Arc<Semaphore>>>,
     /// Limits the number of requests with large bodies that are handled at once.
     large_bodies: Arc<Semaphore>,
+    /// Whether the server has stopped accepting requests.
+    is_closing: watch::Sender<bool>,
 }
 
 /// A long-lived stream, counted for the node and for a tenant.
@@ -120,6 +122,7 @@ impl App {
             streams: Arc::new(Semaphore::new(limits.connections_max)),
             tenant_streams: Mutex::default(),
             large_bodies: Arc::new(Semaphore::new(LARGE_BODIES_MAX)),
+            is_closing: watch::Sender::new(false),
         };
         Self { shared: Arc::new(shared) }
     }
@@ -148,6 +151,17 @@ impl App {
 
     pub(crate) fn https(&self) -> Option<HttpsEndpoint> {
         self.shared.https.get().copied()
+    }
+
+    /// Ends the responses that would never end by themselves, so that a stop need not wait for them.
+    pub(crate) fn close(&self) {
+        self.shared.is_closing.send_replace(true);
+    }
+
+    /// Waits for [`Self::close`].
+    pub(crate) async fn closed(&self) {
+        // The wait cannot fail, because `self` has the sender.
+        let _ = self.shared.is_closing.subscribe().wait_for(|is_closing| *is_closing).await;
     }
 
     /// Waits for a slot for a large request body.

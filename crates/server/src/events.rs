@@ -35,11 +35,15 @@ pub(crate) async fn follow(
     // A browser repeats the URL when it reconnects, so the header is the newer of the two.
     query.after = headers.get("last-event-id").and_then(|id| id.to_str().ok()).map(str::to_owned).or(query.after);
     let slot = app.stream_slot(&caller)?;
+    let follows = query.follow != Some(false);
     let reader = app.services().events.read_events(&caller, query).await?;
     let first = Event::default().id(reader.position().to_string());
     let rounds = stream::unfold((reader, slot), |(mut reader, slot)| async move {
         Some((stream::iter(reader.next().await?), (reader, slot)))
     });
+
+    // A follower resumes at any node. Any other client would take an early end for the end of the events.
+    let rounds = rounds.take_until(async move { if follows { app.closed().await } else { std::future::pending().await } });
     let encode = |event: ClusterEvent| Event::default().id(&event.id).json_data(&event).expect("events are plain data");
     Ok(Sse::new(stream::iter([first]).chain(rounds.flatten().map(encode)).map(Ok)).keep_alive(KeepAlive::default()))
 }

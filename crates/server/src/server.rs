@@ -245,6 +245,7 @@ pub async fn serve(
     // From here on, new connections are refused immediately.
     let listeners: Vec<_> = accepting.into_iter().map(|(task, slots)| (task.abort(), slots)).collect();
     drop((socket, closing));
+    app.close();
     let deadline = Instant::now() + limits.stop_timeout;
     let all = u32::try_from(limits.connections_max).unwrap_or(u32::MAX);
     for (_, slots) in listeners {
