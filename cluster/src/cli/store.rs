@@ -150,7 +150,10 @@ fn usage(answer: &StoreAnswer) -> String {
     let unknown = images().filter(|image| image.is_unknown).count() + answer.unknown_jobs.len();
     if unknown > 0 {
         let files = count(unknown as u64, "file");
-        lines.push(("unknown", format!("{files} that this cluster does not know; `farfork store gc --unknown` deletes them")));
+        lines.push((
+            "unknown",
+            format!("{files} that this cluster does not know; to use them, join the cluster that wrote them with this store"),
+        ));
         lines.extend(answer.unknown_jobs.iter().map(|job| ("unknown", one_line(&format!("the outputs of job {job}")))));
     }
     let mut text: String = lines.into_iter().map(|(name, value)| format!("{name:<9} {value}\n")).collect();

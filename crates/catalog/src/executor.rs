@@ -296,7 +296,7 @@ impl Executor {
             Action::ReportUnknown(file) => tracing::warn!(
                 %file,
                 kind = %file.kind(),
-                remedy = "start this node in the cluster that wrote the file, or delete it: farfork store gc --unknown",
+                remedy = "it may be the only copy; to use it, join the cluster that wrote it with this store",
                 "the cluster does not know a file of this node; leaving it in place"
             ),
             Action::ReportForeignCpu(name, error, remedy) => {

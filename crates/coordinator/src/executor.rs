@@ -14,6 +14,7 @@ use membership::{ClusterError, Membership, OperationError};
 use node::{Host, NodeError, Service};
 use storage::files::{ConfirmRequest, fetch_image};
 use storage::paused::PausedImages;
+use storage::saved::SavedMachine;
 use types::{Digest, FullName, MachineId, NodeId};
 
 /// Timeout for another node to read its whole copy.
@@ -119,7 +120,11 @@ impl Storage for ThisNode {
                 is_damaged: false,
                 is_incomplete: false,
             };
-            Ok(service.images().entries()?.into_iter().map(image).chain(outputs.jobs().into_iter().map(job)).collect())
+
+            // The image of a saved machine is not the catalog's until the log lists it.
+            let mut entries = service.images().entries()?;
+            entries.retain(|entry| !SavedMachine::owns(store, &entry.name));
+            Ok(entries.into_iter().map(image).chain(outputs.jobs().into_iter().map(job)).collect())
         })
     }
 

@@ -10,6 +10,7 @@ pub mod import;
 pub mod paused;
 pub mod references;
 pub mod registries;
+pub mod saved;
 pub mod store;
 pub mod tags;
 pub mod templates;

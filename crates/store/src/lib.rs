@@ -7,6 +7,7 @@
 //! store/TENANT/packs/00000007.pack    blobs, append-only (see `record`)
 //! store/TENANT/packs/00000007.index   their positions; rebuilt from the pack if it is missing or corrupt
 //! store/TENANT/names/NAME.json        the digest of the image that has this name
+//! store/NOTES/KIND.KEY.json           records about images (see `notes`)
 //! ```
 //!
 //! - Every blob is verified when it is read. A blob that is absent or corrupt is requested from the [`Origin`]s.
@@ -29,6 +30,7 @@ mod image;
 mod inspect;
 pub mod migrate;
 mod names;
+mod notes;
 mod origin;
 mod pack;
 pub mod record;
@@ -42,6 +44,7 @@ pub use hold::Hold;
 pub use image::StoredImage;
 pub use inspect::{ImageUsage, Scrubbed, Usage};
 pub use names::Entry;
+pub use notes::Notes;
 pub use origin::{Origin, Place, Wanted};
 pub use pack::Key;
 pub use root::{Limits, Store};

@@ -17,6 +17,7 @@ use crate::hold::Hold;
 use crate::image::StoredImage;
 use crate::inspect::{Scrubbed, Usage};
 use crate::names::{Entry, Stamps};
+use crate::notes::Notes;
 use crate::origin::Origin;
 use crate::pack::Key;
 pub use crate::tenant::Limits;
@@ -31,6 +32,7 @@ const SCRUBBED: &str = "SCRUBBED";
 pub struct Store {
     common: Arc<Common>,
     tenants: Mutex<BTreeMap<Tenant, Arc<TenantStore>>>,
+    notes: Notes,
 }
 
 impl Store {
@@ -53,7 +55,14 @@ impl Store {
                 tenants.insert(tenant.clone(), TenantStore::open(&common, tenant)?);
             }
         }
-        Ok(Arc::new(Self { common, tenants: Mutex::new(tenants) }))
+        let notes = Notes::open(&common)?;
+        Ok(Arc::new(Self { common, tenants: Mutex::new(tenants), notes }))
+    }
+
+    /// Returns the store's notes.
+    #[must_use]
+    pub fn notes(&self) -> &Notes {
+        &self.notes
     }
 
     /// Returns the store's directory.

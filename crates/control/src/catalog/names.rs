@@ -172,6 +172,13 @@ pub fn volume_writer(tenant: &Tenant, volume: Uuid, machine: MachineId) -> FullN
     full(tenant, &format!("{VOLUME}{}", &suffix[suffix.len() - VOLUME_SUFFIX_LEN..]))
 }
 
+/// Returns whether a name is from [`volume_writer`] for this volume.
+#[must_use]
+pub fn is_volume_writer(name: &Name, volume: Uuid) -> bool {
+    let ids = name.as_str().strip_prefix(VOLUME).and_then(|suffix| suffix.split_once('.'));
+    Kind::of(name) == Kind::Volume && ids.is_some_and(|(digits, _)| volume.simple().to_string().ends_with(digits))
+}
+
 fn full(tenant: &Tenant, name: &str) -> FullName {
     FullName { tenant: tenant.clone(), name: parse(name) }
 }

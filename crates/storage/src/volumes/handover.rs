@@ -20,8 +20,9 @@ use node::settings::Record;
 use node::volumes::{Volume, VolumeStore, Writer};
 use store::StoreError;
 use types::volume::{Mode, Mount};
-use types::{FullName, MachineId};
+use types::{Digest, FullName, MachineId};
 
+use super::lineage::Lineage;
 use super::local::LocalVolumes;
 use super::publish::find;
 
@@ -48,15 +49,38 @@ impl LocalVolumes {
     pub async fn publish_written(&self, record: &mut Record) -> Result<(), OperationError> {
         for (name, mount) in written(&record.terms)? {
             let (volume, _) = self.latest(&name).await?;
-            let writer =
-                self.writers.lock().get(&names::volume_writer(&name.tenant, volume.id, record.id)).and_then(Weak::upgrade);
-            let committed = self.on_store(move |_| Ok(writer.and_then(|writer| writer.digest()))).await?;
+            let committed = self.committed_by(&names::volume_writer(&name.tenant, volume.id, record.id)).await?;
             if committed != Some(volume.digest) || volume.writer.is_none_or(|writer| writer.machine != record.id) {
                 return Err(changed(&name, record.id));
             }
             record.written_versions.insert(mount.name.clone(), volume.digest);
         }
         Ok(())
+    }
+
+    /// Adds the versions that a stopped and frozen machine has written to its record. Needs no quorum.
+    pub async fn note_written(&self, record: &mut Record) -> Result<(), OperationError> {
+        for (name, mount) in written(&record.terms)? {
+            let (volume, _) = find(&self.member.consensus.stale(), &name)?;
+            let committed = self.committed_by(&names::volume_writer(&name.tenant, volume.id, record.id)).await?;
+            record.written_versions.insert(mount.name.clone(), committed.ok_or_else(|| changed(&name, record.id))?);
+        }
+        Ok(())
+    }
+
+    /// Publishes the writes of a machine that this node has saved.
+    pub async fn publish_saved(&self, record: &Record) -> Result<(), OperationError> {
+        for (name, _) in written(&record.terms)? {
+            self.check_handover()?;
+            self.publish(&name).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the version that the writer with this file has flushed last, unless it is closed.
+    async fn committed_by(&self, file: &FullName) -> Result<Option<Digest>, NodeError> {
+        let writer = self.writers.lock().get(file).and_then(Weak::upgrade);
+        self.on_store(move |_| Ok(writer.and_then(|writer| writer.digest()))).await
     }
 
     /// Keeps a machine's writes unpublished, and its locks in place, until the result is dropped.
@@ -101,6 +125,7 @@ impl LocalVolumes {
         let (writer, base) = Writer::new(file.clone(), &content);
         self.writers.lock().insert(file, Arc::downgrade(&writer));
         self.propose(&name.tenant, VolumeStep::Relock { name: name.name.clone(), machine: record.id, digest }).await?;
+        self.write_lineage(Lineage::begin(self.store(), &self.member, name, &volume, record.id)).await;
         let mount = Mount {
             name: name.name.clone(),
             path: wanted.path.clone(),
@@ -163,5 +188,9 @@ fn written(terms: &Terms) -> Result<Vec<(FullName, &VolumeMount)>, NodeError> {
 
 fn changed(name: &FullName, machine: MachineId) -> OperationError {
     let message = format!("volume {name} has changed since machine {machine} wrote to it");
-    OperationError::new(ErrorCode::Refused, message, "kill the machine, and mount the volume in a new one")
+    OperationError::new(
+        ErrorCode::Refused,
+        message,
+        "mount the volume in a new machine; `farfork volume ls` also lists writes that were recovered",
+    )
 }

@@ -18,6 +18,8 @@ use types::volume::Mount;
 use types::{FullName, MachineId, Tenant};
 use uuid::Uuid;
 
+use super::lineage::Lineage;
+
 /// Number of attempts to open a volume that changes meanwhile.
 const OPEN_ATTEMPTS: u32 = 20;
 
@@ -31,8 +33,10 @@ pub struct LocalVolumes {
     pub(super) arriving: Mutex<Vec<Weak<MachineId>>>,
     /// Shared while a version is opened, and exclusive while the node reports that it no longer uses one.
     pub(super) opening: tokio::sync::RwLock<()>,
-    /// Held from naming a version until the cluster knows it.
+    /// Held from naming a version until the cluster knows it, and while a lineage changes.
     pub(super) publishing: tokio::sync::Mutex<()>,
+    /// Held while the writes of an earlier membership are brought back.
+    pub(super) recovering: tokio::sync::Mutex<()>,
     pub(super) catalog: Arc<Executor>,
 }
 
@@ -47,6 +51,7 @@ impl LocalVolumes {
             arriving: Mutex::default(),
             opening: Default::default(),
             publishing: Default::default(),
+            recovering: Default::default(),
             catalog: Arc::clone(catalog),
         });
         supervise("volume writers", &volumes, Self::publish_writes);
@@ -122,8 +127,23 @@ impl LocalVolumes {
         let file = names::volume_writer(&name.tenant, volume.id, machine);
         let (writer, base) = Writer::new(file.clone(), &content);
         self.writers.lock().insert(file, Arc::downgrade(&writer));
-        self.propose(&name.tenant, VolumeStep::Lock { name: name.name, machine, digest: key.digest }).await?;
+        self.propose(&name.tenant, VolumeStep::Lock { name: name.name.clone(), machine, digest: key.digest }).await?;
+
+        let _publishing = self.publishing.lock().await;
+        self.write_lineage(Lineage::begin(self.store(), &self.member, &name, &volume, machine)).await;
         Ok(Volume { mount, base, store: Some(writer) })
+    }
+
+    /// Stores a lineage. After a failure, a rejoin brings the writes back as a new volume.
+    pub(super) async fn write_lineage(&self, lineage: Lineage) {
+        let name = lineage.name();
+        if let Err(error) = self.on_store(move |volumes| lineage.write(volumes.store())).await {
+            tracing::warn!(volume = %name, %error, "cannot record the lineage of a volume");
+        }
+    }
+
+    pub(super) fn store(&self) -> &store::Store {
+        self.host.service().images().store()
     }
 
     pub(super) async fn open_content(&self, key: &ImageKey, needs_copy: bool) -> Result<Arc<Content>, NodeError> {

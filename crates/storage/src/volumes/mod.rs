@@ -2,8 +2,10 @@
 
 mod handover;
 mod in_use;
+mod lineage;
 mod local;
 mod publish;
+mod rejoin;
 
 use std::fs::File;
 use std::io::{BufReader, Read};
@@ -15,6 +17,7 @@ use catalog::{Executor, Scope};
 use control::State;
 use control::command::Refusal;
 use control::state::{self, Life, VolumeStep, format};
+use membership::background::supervise;
 use membership::placing::{check_format, name_of};
 use membership::{ClusterError, LocalNode, Membership, OperationError};
 use node::NodeError;
@@ -30,6 +33,7 @@ use crate::files::StoredFiles;
 use crate::import::{Importer, VolumeRecord};
 pub use local::LocalVolumes;
 pub use publish::PublishRequest;
+pub use rejoin::recover_writes;
 
 /// The smallest size that has room for the journal and some files, in bytes.
 const SIZE_BYTES_MIN: u64 = 16 << 20;
@@ -226,7 +230,11 @@ impl Volumes {
 
     /// Starts this node's part in the cluster's volumes. Must be called within a Tokio runtime.
     pub fn start_volumes(&self, member: &Arc<Membership>, executor: &Arc<Executor>) -> &Arc<LocalVolumes> {
-        self.in_cluster.get_or_init(|| LocalVolumes::start(self.local.host(), member, executor))
+        self.in_cluster.get_or_init(|| {
+            let volumes = LocalVolumes::start(self.local.host(), member, executor);
+            supervise("earlier writes to volumes", &volumes, rejoin::run);
+            volumes
+        })
     }
 
     /// Returns this node's part in the cluster's volumes, or [`ClusterError::Alone`] outside a cluster.

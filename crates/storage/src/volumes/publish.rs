@@ -19,7 +19,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use types::FullName;
 
+use super::lineage::Lineage;
 use super::local::LocalVolumes;
+use crate::saved::SavedMachine;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which the writes of a running machine are published, and so copied to a second node.
@@ -92,7 +94,7 @@ impl LocalVolumes {
         let own = |state: &State| {
             let volume = state.volumes.get(name)?;
             let writer = active_writer(state, volume).filter(|writer| writer.node == self.member.node())?;
-            Some((writer.machine, names::volume_writer(&name.tenant, volume.id, writer.machine), volume.digest))
+            Some((writer.machine, names::volume_writer(&name.tenant, volume.id, writer.machine), volume.clone()))
         };
         let Some((machine, file, _)) = own(&*self.member.read().await?) else { return Ok(()) };
         let has_ended = || self.host.service().machines().known(machine).is_some_and(|of| of.exit.is_some());
@@ -111,9 +113,12 @@ impl LocalVolumes {
             }
             .into());
         }
-        let Some((_, _, published)) = own(&*self.member.read().await?).filter(|now| now.1 == file) else { return Ok(()) };
-        // This is checked first, so that no flush can follow the last version.
-        let (is_last, own_file) = (!self.is_writing(&file), file.clone());
+        let Some((_, _, volume)) = own(&*self.member.read().await?).filter(|now| now.1 == file) else { return Ok(()) };
+        let published = volume.digest;
+
+        // This is checked first, so that no flush can follow the last version. A saved machine will write again.
+        let is_last = !self.is_writing(&file) && SavedMachine::find(self.store(), machine).is_none();
+        let own_file = file.clone();
         let hold = self.catalog.hold(Scope::Volumes(name.tenant.clone())).await;
         // The writer's file is about to go, and must not be the only name of the current version.
         let version = names::volume_version(&ImageKey { tenant: name.tenant.clone(), digest: published });
@@ -129,6 +134,12 @@ impl LocalVolumes {
             _ => Ok(None),
         });
         if let Some((digest, data_bytes)) = flushed.await?.and_then(|entry| Some((entry.digest?, entry.data_bytes))) {
+            // The lineage comes first, so that it has every version that the log may list.
+            let known = Lineage::find(self.store(), volume.id).filter(|lineage| lineage.machine == machine);
+            let mut lineage = known.unwrap_or_else(|| Lineage::begin(self.store(), &self.member, name, &volume, machine));
+            lineage.push(digest);
+            self.write_lineage(lineage).await;
+
             let step = VolumeStep::Commit { name: name.name.clone(), machine, digest, data_bytes };
             hold.record(self.propose(&name.tenant, step)).await?;
         }
@@ -186,7 +197,7 @@ impl LocalVolumes {
         }
     }
 
-    fn is_writing(&self, file: &FullName) -> bool {
+    pub(super) fn is_writing(&self, file: &FullName) -> bool {
         self.writers.lock().get(file).is_some_and(|writer| writer.strong_count() > 0)
     }
 

@@ -1,0 +1,74 @@
+//! Machines that a stopping node has saved to its own store, and that the log does not list as paused yet (decision 65).
+//!
+//! While a machine has such a note, the catalog leaves its image alone, its volumes stay locked, and no node restores it from a
+//! checkpoint.
+
+use control::catalog::names;
+use control::state::ImageKey;
+use node::NodeError;
+use node::settings::Record;
+use serde::{Deserialize, Serialize};
+use store::Store;
+use types::{Digest, FullName, MachineId, NodeId};
+use uuid::Uuid;
+
+const KIND: &str = "saved-machine-1";
+
+/// Everything that is needed to record a saved machine as paused.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SavedMachine {
+    /// The fingerprint of the CA of the machine's cluster.
+    pub authority: Digest,
+    /// The ID that the node had when it saved the machine.
+    pub node: NodeId,
+    /// The image with the machine's memory.
+    pub image: ImageKey,
+    /// The machine's settings and history.
+    pub record: Record,
+    /// Whether the machine was in a move whose outcome was unknown.
+    pub was_moving: bool,
+    /// Idempotency key of the log entry that records the machine.
+    pub key: Uuid,
+}
+
+impl SavedMachine {
+    /// Looks up a saved machine.
+    #[must_use]
+    pub fn find(store: &Store, id: MachineId) -> Option<Self> {
+        store.notes().get(KIND, id)
+    }
+
+    /// Lists the saved machines, oldest first.
+    #[must_use]
+    pub fn all(store: &Store) -> Vec<Self> {
+        store.notes().all(KIND)
+    }
+
+    /// Returns whether a name in the store is the image of a saved machine.
+    #[must_use]
+    pub fn owns(store: &Store, name: &FullName) -> bool {
+        names::paused_machine(&name.name).is_some_and(|id| store.notes().contains(KIND, id))
+    }
+
+    /// Returns the name of the machine's image in the store.
+    #[must_use]
+    pub fn file(&self) -> FullName {
+        names::paused(self.record.id, &self.image)
+    }
+
+    /// Writes the note durably. Blocks on the disk.
+    ///
+    /// # Errors
+    /// If the store cannot be written.
+    pub fn write(&self, store: &Store) -> Result<(), NodeError> {
+        Ok(store.notes().put(KIND, self.record.id, self)?)
+    }
+
+    /// Removes a machine's note. The catalog then deletes its image, unless the log lists it. Blocks on the disk.
+    ///
+    /// # Errors
+    /// If the store cannot be written.
+    pub fn remove(store: &Store, id: MachineId) -> Result<(), NodeError> {
+        Ok(store.notes().remove(KIND, id)?)
+    }
+}
