@@ -12,6 +12,10 @@ pub const NAME_LABEL: &str = "farfork.name";
 pub const TEMPLATE_LABEL: &str = "farfork.template";
 /// The templates that a node builds at their first use.
 pub const BUILT_IN_TEMPLATES: [&str; 2] = ["base", "python"];
+/// Default RAM of a template that is built from a registry's image or a Dockerfile.
+pub const IMAGE_MEMORY_BYTES: u64 = 1 << 30;
+/// Default disk size of such a template.
+pub const IMAGE_DISK_BYTES: u64 = 20 << 30;
 /// Maximum number of children or IDs in one request.
 pub const COUNT_MAX: u64 = 10_000;
 /// Maximum size of a trusted node's certificate, in bytes.

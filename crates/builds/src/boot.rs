@@ -26,8 +26,6 @@ use crate::{Build, BuildError, Builds, blocking, uncancelled};
 
 /// RAM of the machines that run a Dockerfile's steps, unless the template gets more.
 pub(crate) const BUILD_MEMORY_BYTES: u64 = 2 << 30;
-/// Default RAM of a template.
-const MEMORY_BYTES: u64 = 1 << 30;
 pub(crate) const STAGE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time for which an optional health check is repeated.
 const OPTIONAL_HEALTH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -224,7 +222,8 @@ impl Build<'_> {
             ready: start.ready.clone(),
             main: start.main.clone(),
         };
-        let (memory_bytes, vcpus) = (self.options.memory_bytes.unwrap_or(MEMORY_BYTES), self.options.vcpus.unwrap_or(1));
+        let (memory_bytes, vcpus) =
+            (self.options.memory_bytes.unwrap_or(api::rules::IMAGE_MEMORY_BYTES), self.options.vcpus.unwrap_or(1));
         let is_health_optional = self.options.is_health_optional && warm.health_check.is_some() && warm.ready.is_none();
         let timeout = if is_health_optional { OPTIONAL_HEALTH_TIMEOUT } else { STAGE_TIMEOUT };
         let boot = Boot {

@@ -9,7 +9,7 @@ use crate::cache::{Claim, Layer};
 use crate::{Build, BuildError};
 
 /// Default disk size, in bytes. Unused space costs nothing.
-pub(crate) const DISK_BYTES: u64 = 20 << 30;
+pub(crate) const DISK_BYTES: u64 = api::rules::IMAGE_DISK_BYTES;
 
 /// Parses an image's name, with or without `docker://`.
 pub(crate) fn reference(image: &str) -> Result<RegistryReference, BuildError> {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use api::ErrorCode;
 use api::client::{ClientError, Parsed};
+use api::rules::{IMAGE_DISK_BYTES, IMAGE_MEMORY_BYTES};
 use api::wire::{
     BuildRequest, BuildSource, BuildStart, ClusterBuildRequest, DeriveRequest, GuestImage, GuestProgram, ModelChoice, Template,
 };
@@ -36,7 +37,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// With --from, nothing boots: the commands run in a fork of another template, and only what they change takes space in the store.
 ///
 /// A Dockerfile is built by the cluster, with a cache of steps, and replaces an earlier build of the same name. So is --rootfs
-/// docker://IMAGE, unless you are root or the node's user on its host. Such templates have 1GiB of RAM and a 20GiB disk by default.
+/// docker://IMAGE, unless you are root or the node's user on its host.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -124,8 +125,8 @@ struct Build {
     /// Initial RAM disk with the agent [default: farfork's]
     #[arg(long, value_name = "FILE")]
     initrd: Option<PathBuf>,
-    /// RAM, a multiple of 2MiB [default: 128MiB; 192MiB with Debian's kernel; 1GiB for a Dockerfile, `sandbox` and
-    /// `code-interpreter`]
+    /// RAM, a multiple of 2MiB [default: 128MiB; 192MiB with Debian's kernel; 1GiB for docker://IMAGE, a Dockerfile,
+    /// `sandbox` and `code-interpreter`]
     #[arg(long = "ram", alias = "memory", value_name = "SIZE", value_parser = size::parse)]
     memory: Option<u64>,
     /// Virtual CPUs: up to 32 on KVM, and 8 on the software CPU
@@ -135,7 +136,7 @@ struct Build {
     #[arg(long, value_name = "MODEL", value_enum, default_value_t)]
     cpu_model: ModelChoice,
     /// Disk size, a multiple of 2MiB up to 256GiB. Unused space costs nothing [default: the size of the root file system; 2GiB for
-    /// `sandbox` and `code-interpreter`; 20GiB for a Dockerfile]
+    /// `sandbox` and `code-interpreter`; 20GiB for docker://IMAGE and a Dockerfile]
     #[arg(long, value_name = "SIZE", value_parser = disk_size)]
     disk: Option<u64>,
     /// Warm-up command. It runs to completion, or is left running with --ready [default: for a container image without --main,
@@ -187,8 +188,14 @@ impl Build {
     }
 
     /// If `--rootfs` is the preset `sandbox` or `code-interpreter`, sets the preset's archive, default sizes and warm-up
-    /// command.
+    /// command. A registry's image gets the sizes that the cluster would give it.
     fn with_presets(mut self) -> Result<Self, CliError> {
+        if self.rootfs.to_str().is_some_and(builds::is_image) && !self.rootfs.exists() {
+            self.memory.get_or_insert(IMAGE_MEMORY_BYTES);
+            self.disk.get_or_insert(IMAGE_DISK_BYTES);
+            return Ok(self);
+        }
+
         let is_free = !self.rootfs.exists() || is_other_directory(&self.rootfs);
         let is_preset = |name: &&str| ["sandbox", "code-interpreter"].contains(name) && is_free;
         let Some(name) = self.rootfs.to_str().filter(is_preset) else { return Ok(self) };
@@ -352,6 +359,26 @@ async fn follow(request: &BuildRequest, context: &Context) -> Result<Parsed<Temp
                     progress.say(format!("building {name}: {}", stage_name(now.stage)));
                 }
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::FromArgMatches;
+
+    use super::*;
+
+    #[test]
+    fn local_pull_has_the_default_sizes_of_a_pull_by_the_cluster() {
+        for (line, memory, disk) in [
+            ("build web --rootfs docker://nginx", Some(1 << 30), Some(20 << 30)),
+            ("build web --rootfs docker://nginx --ram 64MiB --disk 1GiB", Some(64 << 20), Some(1 << 30)),
+            ("build web --rootfs nginx.tar", None, None),
+        ] {
+            let matches = Arguments::augment_args(clap::Command::new("build")).try_get_matches_from(line.split(' ')).unwrap();
+            let build = Arguments::from_arg_matches(&matches).unwrap().build.with_presets().unwrap();
+            assert_eq!((build.memory, build.disk), (memory, disk), "{line}");
         }
     }
 }
