@@ -1,7 +1,7 @@
 //! `farfork volume`.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -15,6 +15,14 @@ use super::output::{one_line, short, table};
 use super::progress::Progress;
 use super::template::archive;
 use super::{Context, size, upload};
+
+/// First bytes of the file that `volume export` writes.
+const EXPORT_MAGIC: &[u8] = b"ffimage\x1a";
+
+/// The input of `volume create` is an export.
+#[derive(Debug, thiserror::Error)]
+#[error("--from needs a directory or a tar archive, but this file was exported by farfork")]
+struct IsExport;
 
 /// Create, list, export and remove volumes
 ///
@@ -125,19 +133,20 @@ async fn create(
     });
     let created = context.client.create_volume(name, query, archive).await;
     match failed.try_recv() {
+        Ok(source) if matches!(source.get_ref(), Some(cause) if cause.is::<IsExport>()) => {
+            Err(CliError::Usage { message: source.to_string(), remedy: format!("use `farfork volume import {name} FILE`") })
+        }
         Ok(source) if source.kind() != io::ErrorKind::BrokenPipe => Err(CliError::Input { file, source }),
         _ => Ok(created?),
     }
 }
 
 fn write_archive(from: &Path, body: &mut impl Write) -> io::Result<()> {
-    // Without this check, a failed command before a pipe would create an empty volume.
-    let check = |bytes: u64| if bytes == 0 { Err(io::Error::other("it is empty, but must be a tar archive")) } else { Ok(()) };
     if from == Path::new("-") {
-        return io::copy(&mut io::stdin().lock(), body).and_then(check);
+        return copy_archive(io::stdin().lock(), body);
     }
     if !from.metadata()?.is_dir() {
-        return io::copy(&mut File::open(from)?, body).and_then(check);
+        return copy_archive(File::open(from)?, body);
     }
     // A builder that is dropped ends its archive, but the request is aborted after an error.
     let mut archive = tar::Builder::new(body);
@@ -145,6 +154,22 @@ fn write_archive(from: &Path, body: &mut impl Write) -> io::Result<()> {
         eprintln!("warning: {} is left out: it is a socket, a pipe or a device", one_line(&path.to_string_lossy()));
     }
     archive.finish()
+}
+
+fn copy_archive(mut archive: impl Read, body: &mut impl Write) -> io::Result<()> {
+    let mut start = Vec::new();
+    archive.by_ref().take(EXPORT_MAGIC.len() as u64).read_to_end(&mut start)?;
+
+    // Without this check, a failed command before a pipe would create an empty volume.
+    if start.is_empty() {
+        return Err(io::Error::other("it is empty, but must be a tar archive"));
+    }
+    if start == EXPORT_MAGIC {
+        return Err(io::Error::other(IsExport));
+    }
+
+    body.write_all(&start)?;
+    io::copy(&mut archive, body).map(drop)
 }
 
 fn list(volumes: &[Volume]) -> String {

@@ -432,7 +432,7 @@ impl ClientError {
         let body =
             |code: &str, remedy: String| ErrorBody { code: code.to_owned(), message: self.to_string(), remedy, reason: None };
         match self {
-            Self::NoNode { socket, source } => body("NO_NODE", no_node_remedy(socket, source)),
+            Self::NoNode { source, .. } => body("NO_NODE", no_node_remedy(source)),
             Self::NoCluster { .. } => {
                 let remedy =
                     "check that the nodes run with --https, and check the context's URLs and CA (`farfork context ls`)";
@@ -461,10 +461,14 @@ fn with_cause(error: &hyper::Error) -> String {
     std::error::Error::source(error).map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
 }
 
-fn no_node_remedy(socket: &Path, source: &io::Error) -> String {
-    if source.kind() == io::ErrorKind::PermissionDenied {
-        return "run the command as the user that runs the node".to_owned();
-    }
-    let start = format!("start one with `farfork up` or `farfork node --socket {}`", socket.display());
-    format!("{start}, or name its socket with --socket or FARFORK_SOCKET")
+fn no_node_remedy(source: &io::Error) -> String {
+    let remedy = match source.kind() {
+        io::ErrorKind::PermissionDenied => "run the command as the user that runs the node",
+        // A new node at this socket would not have the data of the one that left it.
+        io::ErrorKind::ConnectionRefused => {
+            "its node has stopped: start it as before, for example with `farfork up` and the same --data, or `systemctl start farfork`"
+        }
+        _ => "start one with `farfork up` or `farfork node`, or name its socket with --socket or FARFORK_SOCKET",
+    };
+    remedy.to_owned()
 }

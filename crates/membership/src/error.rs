@@ -120,7 +120,9 @@ impl ClusterError {
             Self::VolumeUnavailable { .. } => {
                 "start that node; if it is permanently gone, revoke it, and the volume returns to its last copy on another node"
             }
-            Self::VolumeInUse { .. } => "kill that machine first; others can mount the volume with :ro or :cow meanwhile",
+            Self::VolumeInUse { .. } => {
+                "mount the volume with :ro or :cow; to write to it or remove it, wait for that machine to exit, or kill it"
+            }
             Self::LastVote(_) => "add another voter first: a cluster without voters can never commit a change",
             Self::LocalImage { .. } => {
                 "add the image to the cluster with `farfork image save` or `template build`, and fork it by that name"

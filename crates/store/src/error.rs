@@ -41,7 +41,7 @@ impl StoreError {
             Self::Io { .. } => "check the disk that holds the node's data directory",
             Self::DiskFull { .. } => "free up space on the disk that holds the node's data directory; see farfork store",
             Self::OverLimit { .. } => {
-                "remove templates and kill their machines (farfork store shows what each would free), or raise --store-limit"
+                "raise --store-limit, run farfork template prune, or remove unused templates and their machines (farfork store shows what each would free)"
             }
             Self::UnknownName(_) => "`farfork image ls` lists images",
             Self::NameTaken(_) => "choose another name, or remove the existing image (farfork image rm)",

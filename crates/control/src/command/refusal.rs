@@ -129,11 +129,11 @@ impl Refusal {
             Self::GivenUp(_) => "no action needed: the node rejoins automatically when it can reach the cluster",
             Self::Closed(_) => "undrain or uncordon it, or choose another node",
             Self::Busy(_) => {
-                "drain it first (farfork node drain) and kill its machines; or revoke it if it is permanently gone"
+                "drain it first (farfork node drain), which moves its machines; revoke it only if it is permanently gone"
             }
             Self::NotHeld { .. } => "`farfork image show` lists the nodes that have it",
             Self::HasReaders { .. } => "wait until their transfers are complete",
-            Self::LastCopy { .. } => "remove its templates, or copy it to another node first",
+            Self::LastCopy { .. } => "copy it to another node first, or remove its templates if they are no longer needed",
             Self::BadSources { .. } => "choose source nodes that have the image and are not releasing it",
             Self::OtherFacts(_) => "two nodes disagree about an image; report this as a bug",
             Self::ForeignCpu { .. } => "choose nodes whose CPU matches the image's",
@@ -142,14 +142,16 @@ impl Refusal {
             Self::BadResources => "specify the resources of each task",
             Self::JobExists(_) => "use a new idempotency key for each request",
             Self::TooManyJobs { .. } => "wait until some jobs have finished, or cancel some",
-            Self::JobRuns(_) => "cancel it first",
+            Self::JobRuns(_) => "wait for it (farfork job wait), or cancel it first",
             Self::BadToken => {
                 "create a new token on a voter: farfork cluster token NAME, or for workers farfork cluster pool add NAME"
             }
             Self::NodeExists(_) => "join with an empty data directory, which gives the node a new ID",
             Self::OtherName(_) => "join under that name, or create a token for this node's name",
             Self::NameTaken(_) => "choose another name, or remove the node that has it: farfork node rm",
-            Self::UserExists(_) => "remove that user first: farfork user rm",
+            Self::UserExists(_) => {
+                "choose another name and credential; to replace that user, remove it first (farfork user rm)"
+            }
             Self::UnknownUser(_) => "`farfork user ls` lists users",
             Self::NoTenant => "specify a tenant: farfork user add NAME --tenant default",
             Self::NotPaused(_) => "`farfork ls --paused` lists paused machines",
@@ -160,11 +162,15 @@ impl Refusal {
             Self::UnknownVolume(_) => "`farfork volume ls` lists volumes, and `farfork volume create` creates one",
             Self::VolumeExists(_) => "choose another name, or remove the existing volume (farfork volume rm)",
             Self::TooManyVolumes(_) => "remove volumes that are no longer needed (farfork volume rm)",
-            Self::VolumeLocked { .. } => "kill that machine first; others can mount the volume with :ro or :cow meanwhile",
+            Self::VolumeLocked { .. } => {
+                "mount the volume with :ro or :cow; to write to it or remove it, wait for that machine to exit, or kill it"
+            }
             Self::HasVolume { .. } => {
                 "drain it and wait until `farfork node ls` shows it as drained; revoke it if it is permanently gone"
             }
-            Self::TooManyPaused(_) => "kill paused machines that are no longer needed (farfork ls --paused)",
+            Self::TooManyPaused(_) => {
+                "resume some paused machines (farfork ls --paused), or remove those that are no longer needed"
+            }
             Self::HasPaused { .. } => "drain it and wait until another node has a copy, or kill the machine",
             Self::KeyReused(_) => "use a new idempotency key for each request",
             Self::Replaced { .. } => "start the node with the repaired data directory, or join it again with an empty one",
