@@ -58,7 +58,15 @@ pub struct Arguments {
     command: FirstCommand,
 }
 
+impl Arguments {
+    /// Returns whether the children run a program, whose exit code the subcommand then has.
+    pub(super) fn has_program(&self) -> bool {
+        self.command.is_given(self.machine.is_some())
+    }
+}
+
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
+    let has_program = arguments.has_program();
     let Arguments { machine, count, limit, network, on, timings, wait, quiet, terms, mut command } = arguments;
     let machine = match machine {
         Some(machine) => machine,
@@ -78,6 +86,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     };
     let answer = context.client.branch(&machine, &request).await?;
     drop(progress);
-    finish(&answer, Shown { source: Some(machine).filter(|given| api::rules::is_machine_name(given)), timings, quiet }, context)
-        .await
+
+    let source = Some(machine).filter(|given| api::rules::is_machine_name(given));
+    finish(&answer, Shown { source, timings, quiet, has_program }, context).await
 }

@@ -64,6 +64,6 @@ pub(super) async fn token(arguments: &Token, context: &Context) -> Result<ExitCo
     let role = if arguments.voter { Role::Voter } else { Role::Learner };
     let request = TokenRequest { name: arguments.name.to_string(), role };
     let answer = context.client.create_join_token(&request).await?;
-    context.output.answer(&answer.raw, || format!("{}\n", answer.value.token.expose()))?;
+    context.output.deliver(&answer.raw, || format!("{}\n", answer.value.token.expose()))?;
     Ok(types::ExitCode::Ok.into())
 }

@@ -67,7 +67,7 @@ pub enum CliError {
     /// A thread, timer or signal handler could not be set up.
     #[error("cannot set up the process: {0}")]
     Runtime(io::Error),
-    /// The reader of stdout has closed it.
+    /// The reader of stdout has closed it. This ends a subcommand as SIGPIPE would: without a message, and with exit code 141.
     #[error("stdout is closed")]
     Closed,
     /// Stdout cannot be written.
@@ -113,9 +113,8 @@ impl CliError {
             Self::Rootfs(error) => error.exit_code(),
             Self::PartialCopy(error) => error.code(),
             Self::Path(_) => Code::Usage,
-            Self::Closed => Code::Ok,
             Self::Input { .. } | Self::Write { .. } | Self::Usage { .. } | Self::Context(_) => Code::Usage,
-            Self::Refused(_) | Self::Runtime(_) | Self::Print(_) | Self::Guest(_) => Code::Refused,
+            Self::Refused(_) | Self::Runtime(_) | Self::Closed | Self::Print(_) | Self::Guest(_) => Code::Refused,
         }
     }
 

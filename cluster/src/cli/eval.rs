@@ -109,6 +109,11 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
             eprintln!("{}", printable(text.trim_end()));
         }
     }
+
+    if evaluated.ok && sink.cut_bytes > 0 {
+        let message = format!("the last {} bytes of the output were cut off", sink.cut_bytes);
+        return Err(CliError::refused("OUTPUT", message, "omit --output json: text is streamed without a limit"));
+    }
     Ok(if evaluated.ok { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 

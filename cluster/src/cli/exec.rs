@@ -150,28 +150,30 @@ async fn relay(guest: Guest, interactive: bool, tty: bool) -> Result<Option<Exit
             }
         }
     });
-    if interactive {
-        tokio::spawn(forward_input(sender, tty));
-    }
-    let outcome = forward_signals(receiver, &urgent, tty).await;
+
+    let outcome = tokio::select! {
+        outcome = forward_signals(receiver, &urgent, tty) => outcome,
+        Err(error) = forward_input(sender, tty), if interactive => Err(error),
+    };
     sending.abort();
     outcome
 }
 
 /// Forwards standard input until it ends.
-async fn forward_input(sender: mpsc::Sender<ToAgent>, tty: bool) {
+async fn forward_input(sender: mpsc::Sender<ToAgent>, tty: bool) -> Result<(), CliError> {
     let mut stdin = tokio::io::stdin();
     let mut typed = vec![0; PIECE];
     let mut is_line_whole = true;
-    while let Ok(count @ 1..) = stdin.read(&mut typed).await {
+    while let count @ 1.. = read_input(&mut stdin, &mut typed).await? {
         is_line_whole = typed[count - 1] == b'\n';
         if sender.send(ToAgent::Stdin(typed[..count].to_vec())).await.is_err() {
-            return;
+            return Ok(());
         }
     }
     if !tty {
         // If the connection is gone, the end of input does not matter.
-        return sender.send(ToAgent::StdinEnd).await.unwrap_or_default();
+        let _ = sender.send(ToAgent::StdinEnd).await;
+        return Ok(());
     }
     // End of input is not permanent on a terminal: each reader consumes one Ctrl-D at the start of a line, so repeat it.
     let mut keys = if is_line_whole { vec![END_OF_INPUT] } else { vec![b'\n', END_OF_INPUT] };
@@ -179,6 +181,17 @@ async fn forward_input(sender: mpsc::Sender<ToAgent>, tty: bool) {
     while sender.send(ToAgent::Stdin(std::mem::replace(&mut keys, vec![END_OF_INPUT]))).await.is_ok() {
         tokio::time::sleep(wait).await;
         wait = (wait * 2).min(EOF_DELAY_MAX);
+    }
+    Ok(())
+}
+
+/// Reads standard input. A failure is not the end of the input, or a program would succeed with only a part of it.
+pub(super) async fn read_input(stdin: &mut tokio::io::Stdin, buffer: &mut [u8]) -> Result<usize, CliError> {
+    let is_terminal = std::io::stdin().is_terminal();
+    match stdin.read(buffer).await {
+        // A terminal reports a hang-up as an error.
+        Err(_) if is_terminal => Ok(0),
+        read => read.map_err(|source| CliError::Input { file: super::text::STDIN.into(), source }),
     }
 }
 
@@ -232,7 +245,8 @@ async fn print_all(mut receiver: AgentReceiver, sender: &mpsc::Sender<ToAgent>) 
     }
 }
 
-/// Closes the program's output after stdout was closed. Returns the program's exit, or SIGPIPE if it does not exit in time.
+/// Closes the program's output after stdout was closed. Returns the program's failure, or else SIGPIPE: some of its output was
+/// not delivered.
 async fn close(mut receiver: AgentReceiver, sender: &mpsc::Sender<ToAgent>) -> Exit {
     let ended = tokio::time::timeout(CLOSE_TIMEOUT, async {
         sender.send(ToAgent::DataEnd).await.ok()?;
@@ -245,7 +259,7 @@ async fn close(mut receiver: AgentReceiver, sender: &mpsc::Sender<ToAgent>) -> E
             }
         }
     });
-    ended.await.ok().flatten().unwrap_or(Exit::Signal(Signal::PIPE.as_raw()))
+    ended.await.ok().flatten().filter(|exit| !matches!(exit, Exit::Status(0))).unwrap_or(Exit::Signal(Signal::PIPE.as_raw()))
 }
 
 pub(super) async fn write(to: &mut (impl AsyncWriteExt + Unpin), bytes: &[u8]) -> Result<(), CliError> {

@@ -11,7 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 
 use super::error::CliError;
-use super::output::{Output, print, printable, short};
+use super::output::{BROKEN_PIPE, Output, print, printable, short};
 use super::{lifetime, size};
 
 /// Arguments of a fork's or branch's program.
@@ -21,12 +21,18 @@ pub(super) struct FirstCommand {
     #[arg(long, value_name = "TIME", requires = "program", value_parser = size::long_duration)]
     timeout: Option<Duration>,
     /// Program to run in each child, as root. Its output is printed when all have exited, and the table goes to standard error.
-    /// The exit code is the first that is not 0, or 125 if a child or its program did not start. The children keep running
+    /// The exit code is the first that is not 0, or 125 if a child or its program did not start, or if output was cut off at
+    /// its limit. The children keep running
     #[arg(last = true, value_name = "PROGRAM")]
     program: Vec<String>,
 }
 
 impl FirstCommand {
+    /// Returns whether a program follows `--`. If no source precedes it, the first word is the source.
+    pub(super) fn is_given(&self, has_source: bool) -> bool {
+        self.program.len() > usize::from(!has_source)
+    }
+
     /// Takes the first word after `--` as the source, for command lines such as `farfork branch -- "$id"`.
     pub(super) fn take_source(&mut self, parse: impl Fn(&str) -> Result<String, String>) -> Result<Option<String>, CliError> {
         let Some(source) = (!self.program.is_empty()).then(|| self.program.remove(0)) else { return Ok(None) };
@@ -41,11 +47,6 @@ impl FirstCommand {
         let request = ExecRequest { command: self.program, timeout_ms, encoding, ..ExecRequest::default() };
         (!request.command.is_empty()).then(|| Box::new(request))
     }
-}
-
-/// Whether the fork has run a program.
-pub(super) fn was_run(report: &ForkAnswer) -> bool {
-    report.children.iter().any(|child| child.exec.is_some() || child.exec_error.is_some())
 }
 
 /// Prints the output of each child's program, below the child's ID if there are several.
@@ -66,7 +67,7 @@ pub(super) fn print_outputs(children: &[Child]) -> Result<(), CliError> {
         // There is nowhere to report that standard error is closed.
         std::io::stderr().write_all(&decode(&result.stderr)).unwrap_or_default();
         if result.truncated {
-            eprintln!("warning: {id}: the output was cut off; `farfork exec` has no limit");
+            eprintln!("error: {id}: the output was cut off\n  try: use `farfork exec`, which has no limit");
         }
         if result.timed_out {
             eprintln!("error: {id}: the program timed out\n  try: raise --timeout, or use `farfork exec`");
@@ -75,12 +76,21 @@ pub(super) fn print_outputs(children: &[Child]) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Returns the first exit code of a program that is not 0.
-pub(super) fn exit_code(ForkAnswer { children, failures, .. }: &ForkAnswer) -> ExitCode {
+/// Returns the first exit code of a program that is not 0. Success also requires that all output was delivered.
+pub(super) fn exit_code(ForkAnswer { children, failures, .. }: &ForkAnswer, is_stdout_closed: bool) -> ExitCode {
     if !failures.is_empty() {
         return ExitCode::from(FARFORK_FAILURE_STATUS);
     }
-    let code = |child: &Child| child.exec.as_ref().and_then(|result| u8::try_from(result.status?).ok());
-    let mut codes = children.iter().map(|child| code(child).unwrap_or(FARFORK_FAILURE_STATUS));
-    codes.find(|code| *code != 0).map_or(ExitCode::SUCCESS, ExitCode::from)
+
+    for child in children {
+        let status = child.exec.as_ref().and_then(|result| u8::try_from(result.status?).ok());
+        if status != Some(0) {
+            return ExitCode::from(status.unwrap_or(FARFORK_FAILURE_STATUS));
+        }
+    }
+
+    if children.iter().filter_map(|child| child.exec.as_ref()).any(|result| result.truncated) {
+        return ExitCode::from(FARFORK_FAILURE_STATUS);
+    }
+    if is_stdout_closed { ExitCode::from(BROKEN_PIPE) } else { ExitCode::SUCCESS }
 }

@@ -13,7 +13,7 @@ use super::first_command::{self, FirstCommand};
 use super::lifetime::TermsArguments;
 use super::names::{full_name, id_digest_or_name, id_or_digest, node_or_address};
 use super::node_names::NodeNames;
-use super::output::{Output, ids, or_dash, printable, short, table_of, time};
+use super::output::{Output, ids, or_dash, printable, short, table_of, time, unless_closed};
 use super::progress::{Progress, first_cell, stage_cell, stages};
 use super::{Context, size};
 use api::ErrorCode;
@@ -114,6 +114,18 @@ pub struct Arguments {
     command: FirstCommand,
 }
 
+impl Arguments {
+    /// Returns whether the children run a program, whose exit code the subcommand then has.
+    pub(super) fn has_program(&self) -> bool {
+        self.command.is_given(self.has_source())
+    }
+
+    /// Returns whether the source is named before `--`.
+    fn has_source(&self) -> bool {
+        self.image.is_some() || self.guest.is_some() || self.from.iter().any(|from| matches!(from, FromValue::Id(_)))
+    }
+}
+
 /// Value of `--from`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum FromValue {
@@ -140,6 +152,8 @@ fn source_text(text: &str) -> Result<String, String> {
 }
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
+    let has_source = arguments.has_source();
+    let has_program = arguments.has_program();
     let Arguments {
         mut image,
         guest,
@@ -160,7 +174,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         terms,
         mut command,
     } = arguments;
-    if image.is_none() && guest.is_none() && !from.iter().any(|from| matches!(from, FromValue::Id(_))) {
+    if !has_source {
         image = command.take_source(source_text)?;
     }
     let (tenant, began) = (tenant.map(String::from), Instant::now());
@@ -215,7 +229,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     };
     let answer = send(request, context).await?;
     drop(progress);
-    finish(&answer, Shown { source: given, timings, quiet }, context).await
+    finish(&answer, Shown { source: given, timings, quiet, has_program }, context).await
 }
 
 /// Sends a fork. A name that no template has may be that of a machine.
@@ -258,6 +272,7 @@ pub(super) struct Shown {
     pub(super) source: Option<String>,
     pub(super) timings: bool,
     pub(super) quiet: bool,
+    pub(super) has_program: bool,
 }
 
 /// Prints the result of a fork or branch, and returns the exit code.
@@ -269,20 +284,23 @@ pub(super) async fn finish(answer: &Parsed<ForkAnswer>, shown: Shown, context: &
         true => ids(report.children.iter().map(|child| child.id)),
         false => to_text(report, &nodes, &shown),
     };
-    let has_command = first_command::was_run(report);
-    if has_command && context.output == Output::Table {
+
+    let printed = if shown.has_program && context.output == Output::Table {
         eprint!("{}", printable(&text()));
-        super::output::unless_closed(first_command::print_outputs(&report.children))?;
+        first_command::print_outputs(&report.children)
     } else {
-        context.output.answer(&answer.raw, text)?;
-    }
+        context.output.deliver(&answer.raw, text)
+    };
+    let is_stdout_closed = matches!(printed, Err(CliError::Closed));
+    unless_closed(printed)?;
+
     if shown.timings {
         stages(&report.children);
     }
     let warnings: std::collections::BTreeSet<&String> = report.children.iter().flat_map(|child| &child.warnings).collect();
     warnings.into_iter().for_each(|warning| eprintln!("warning: {}", printable(warning)));
     let code = finish_partial(report.children.is_empty(), &report.failures);
-    Ok(if has_command { first_command::exit_code(report) } else { code })
+    Ok(if shown.has_program { first_command::exit_code(report, is_stdout_closed) } else { code })
 }
 
 /// Prints the failures of a batch request to stderr, and returns the exit code.

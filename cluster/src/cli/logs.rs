@@ -50,7 +50,7 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
             eprintln!("{dropped_bytes} bytes were dropped before this");
         }
         // A serial port ends its lines with CRLF.
-        context.output.update(&answer.raw, || text.replace("\r\n", "\n"))?;
+        context.output.deliver(&answer.raw, || text.replace("\r\n", "\n"))?;
         if !arguments.follow || answer.value.machine.ended.is_some() {
             return Ok(types::ExitCode::Ok.into());
         }

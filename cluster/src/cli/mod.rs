@@ -1,8 +1,9 @@
 //! The command line, with one module per subcommand. Results go to stdout and everything else to stderr; `--output json` prints
 //! the API's response unchanged.
 //!
-//! Exit codes: 0 success; 2 usage error; 3 node unreachable; 4 refused or failed; 5 partial success; 6 conflict; 130 interrupted. `exec`
-//! and `eval` exit with the guest program's code, or with 125 if farfork itself failed.
+//! Exit codes: 0 success; 2 usage error; 3 node unreachable; 4 refused or failed; 5 partial success; 6 conflict; 130 interrupted;
+//! 141 output cut short by its reader. `exec` and `eval` exit with the guest program's code, or with 125 if farfork itself
+//! failed.
 
 pub mod audit;
 #[cfg(feature = "node")]
@@ -87,6 +88,7 @@ pub mod user;
 pub mod volume;
 pub mod watch;
 
+use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -98,7 +100,7 @@ use tokio::runtime::Runtime;
 use api::client::{Client, Target};
 use contexts::{ContextError, Contexts, UP, has_default_node};
 use error::CliError;
-use output::Output;
+use output::{Output, listing};
 
 /// Exit code after an interrupt: 128 plus SIGINT.
 const INTERRUPTED: u8 = 130;
@@ -294,7 +296,7 @@ fn dispatch(command: Command, global: &Global) -> Outcome {
         Command::Down(arguments) => up::down(&arguments, output),
         #[cfg(feature = "node")]
         Command::Doctor(arguments) => doctor::run(&arguments, output),
-        Command::Completions(arguments) => completions::run(&arguments),
+        Command::Completions(arguments) => listing(completions::run(&arguments)),
         Command::Man(arguments) => man::run(&arguments),
         #[cfg(feature = "node")]
         Command::Zygote => Ok(vm::worker::zygote::main()),
@@ -304,7 +306,11 @@ fn dispatch(command: Command, global: &Global) -> Outcome {
         Command::Eval(arguments) => Ok(session()?.run_for_guest(async |context| eval::run(arguments, context).await)),
         Command::Attach(arguments) => Ok(session()?.run_for_guest(async |context| programs::attach(arguments, context).await)),
         Command::Docker(arguments) => Ok(session()?.run_for_guest(async |context| docker::run(arguments, context).await)),
-        Command::Mcp(arguments) => session()?.run_reading_stdin(async |context| mcp::run(&arguments, context).await),
+        Command::Mcp(arguments) => match session()?.run_reading_stdin(async |context| mcp::run(&arguments, context).await) {
+            // A client may end its session by closing the pipes.
+            Err(CliError::Closed) => Ok(ExitCode::SUCCESS),
+            outcome => outcome,
+        },
         Command::Run(arguments) if arguments.is_for_one_machine() => {
             Ok(session()?.run_for_guest(async |context| run::run_one(arguments, context).await))
         }
@@ -313,6 +319,14 @@ fn dispatch(command: Command, global: &Global) -> Outcome {
         Command::Bench(arguments) => {
             arguments.hand_over(output)?;
             session()?.run_to_completion(async |context| bench::run(arguments, context).await)
+        }
+        Command::Fork(arguments) if arguments.has_program() => {
+            let outcome = session().and_then(|session| session.run(async |context| fork::run(arguments, context).await));
+            Ok(outcome.unwrap_or_else(|error| error.report_for_guest(output)))
+        }
+        Command::Branch(arguments) if arguments.has_program() => {
+            let outcome = session().and_then(|session| session.run(async |context| branch::run(arguments, context).await));
+            Ok(outcome.unwrap_or_else(|error| error.report_for_guest(output)))
         }
         Command::Fork(arguments) => session()?.run(async |context| fork::run(arguments, context).await),
         Command::Branch(arguments) => session()?.run(async |context| branch::run(arguments, context).await),
@@ -323,7 +337,7 @@ fn dispatch(command: Command, global: &Global) -> Outcome {
         Command::Watch(arguments) => session()?.run(async |context| watch::run(arguments, context).await),
         Command::Kill(arguments) => session()?.run(async |context| kill::run(arguments, context).await),
         Command::Rm(arguments) => session()?.run(async |context| kill::remove(arguments, context).await),
-        Command::Inspect(arguments) => session()?.run(async |context| show::inspect(&arguments, context).await),
+        Command::Inspect(arguments) => session()?.run(async |context| listing(show::inspect(&arguments, context).await)),
         Command::Build(arguments) => session()?.run(async |context| arguments.run(context).await),
         Command::Lifetime(arguments) => session()?.run(async |context| lifetime::run(&arguments, context).await),
         Command::Pause(arguments) => session()?.run(async |context| pause::pause(arguments, context).await),
@@ -340,7 +354,7 @@ fn dispatch(command: Command, global: &Global) -> Outcome {
         Command::Ps(arguments) => session()?.run(async |context| programs::list(&arguments, context).await),
         Command::Cp(arguments) => session()?.run(async |context| cp::run(arguments, context).await),
         Command::Forward(arguments) => session()?.run(async |context| forward::run(&arguments, context).await),
-        Command::Logs(arguments) => session()?.run(async |context| logs::run(&arguments, context).await),
+        Command::Logs(arguments) => session()?.run(async |context| listing(logs::run(&arguments, context).await)),
         Command::Template(arguments) => session()?.run(async |context| template::run(arguments, context).await),
         Command::Image(arguments) => session()?.run(async |context| image::run(arguments, context).await),
         Command::Volume(arguments) => session()?.run(async |context| volume::run(arguments, context).await),
@@ -349,7 +363,7 @@ fn dispatch(command: Command, global: &Global) -> Outcome {
         Command::User(arguments) => session()?.run(async |context| user::run(arguments, context).await),
         #[cfg(target_os = "linux")]
         Command::Dashboard(arguments) => session()?.run(async |context| dashboard::run(arguments, context).await),
-        Command::Events(arguments) => session()?.run(async |context| events::run(arguments, context).await),
+        Command::Events(arguments) => session()?.run(async |context| listing(events::run(arguments, context).await)),
         Command::Quota(arguments) => session()?.run(async |context| quota::run(arguments, context).await),
         Command::Usage(arguments) => session()?.run(async |context| quota::usage(arguments, context).await),
         Command::Secret(arguments) => session()?.run(async |context| secret::run(arguments, context).await),
@@ -369,6 +383,8 @@ struct Session {
 
 impl Session {
     fn new(global: &Global) -> Result<Self, CliError> {
+        mention_unchosen_contexts(global);
+
         let context = Context { client: Client::new(target(global)?), output: global.output };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(CliError::Runtime)?;
         Ok(Self { context, runtime })
@@ -409,6 +425,20 @@ impl Session {
     fn run_for_guest(self, command: impl AsyncFnOnce(&Context) -> Outcome) -> ExitCode {
         let output = self.context.output;
         self.run_reading_stdin(command).unwrap_or_else(|error| error.report_for_guest(output))
+    }
+}
+
+/// Says that the default socket is used although there are contexts. A script that finds a node there gets no note.
+fn mention_unchosen_contexts(global: &Global) {
+    if global.socket.is_some() || global.context.is_some() || global.output == Output::Json {
+        return;
+    }
+    if has_default_node() && !std::io::stderr().is_terminal() {
+        return;
+    }
+
+    if Contexts::read().is_ok_and(|file| file.current.is_none() && !file.contexts.is_empty()) {
+        eprintln!("note: no context is chosen, so the default socket is used; choose one with `farfork context use NAME`");
     }
 }
 

@@ -5,7 +5,6 @@ use std::process::ExitCode;
 
 use clap::ValueEnum;
 use comfy_table::{CellAlignment, Table, presets};
-use types::ExitCode as Code;
 use types::text::is_unprintable;
 use uuid::Uuid;
 
@@ -14,6 +13,9 @@ use agent::client::FARFORK_FAILURE_STATUS;
 use api::ShortId;
 use api::wire::ErrorAnswer;
 pub(crate) use types::text::printable;
+
+/// Exit code of a subcommand whose output was cut short by its reader: 128 plus SIGPIPE.
+pub(super) const BROKEN_PIPE: u8 = 141;
 
 /// Output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -30,11 +32,11 @@ impl Output {
     /// # Errors
     /// [`CliError::Print`] if stdout cannot be written. A reader that has closed it is ignored.
     pub fn answer(self, raw: &[u8], to_text: impl FnOnce() -> String) -> Result<(), CliError> {
-        unless_closed(self.update(raw, to_text))
+        unless_closed(self.deliver(raw, to_text))
     }
 
-    /// Like [`Self::answer`], for a subcommand that keeps printing, and has to stop at [`CliError::Closed`].
-    pub(crate) fn update(self, raw: &[u8], to_text: impl FnOnce() -> String) -> Result<(), CliError> {
+    /// Like [`Self::answer`], but fails with [`CliError::Closed`]: for a stream, or a token that cannot be shown again.
+    pub(crate) fn deliver(self, raw: &[u8], to_text: impl FnOnce() -> String) -> Result<(), CliError> {
         match self {
             Self::Json => print(raw).and_then(|()| print(b"\n")),
             Self::Table => print(printable(&to_text()).as_bytes()),
@@ -47,12 +49,22 @@ pub(crate) fn unless_closed(printed: Result<(), CliError>) -> Result<(), CliErro
     if matches!(printed, Err(CliError::Closed)) { Ok(()) } else { printed }
 }
 
+/// Treats a closed stdout as success. Only for subcommands that do nothing but show state, as in `farfork events | head`.
+pub(super) fn listing(outcome: Result<ExitCode, CliError>) -> Result<ExitCode, CliError> {
+    if matches!(outcome, Err(CliError::Closed)) { Ok(ExitCode::SUCCESS) } else { outcome }
+}
+
+/// Quotes a path for a suggested shell command, if necessary.
+#[cfg(feature = "node")]
+pub(super) fn shell_quote(path: impl AsRef<std::path::Path>) -> String {
+    shlex::try_quote(&path.as_ref().to_string_lossy()).expect("paths contain no NUL byte").into_owned()
+}
+
 impl CliError {
     /// Prints the error to stderr and returns the exit code.
     pub(crate) fn report(&self, output: Output) -> ExitCode {
         if matches!(self, Self::Closed) {
-            // A closed stdout, as in `farfork ls | head`, is not a failure.
-            return Code::Ok.into();
+            return ExitCode::from(BROKEN_PIPE);
         }
         let body = self.body();
         match output {
@@ -79,7 +91,7 @@ impl CliError {
 /// Prints to stdout.
 ///
 /// # Errors
-/// [`CliError::Closed`] if the reader has closed stdout, which is not a failure; [`CliError::Print`] for other write errors.
+/// [`CliError::Closed`] if the reader has closed stdout; [`CliError::Print`] for other write errors.
 pub fn print(bytes: &[u8]) -> Result<(), CliError> {
     let mut stdout = io::stdout().lock();
     stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(|error| match error.kind() {

@@ -55,7 +55,7 @@ pub(super) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
         Command::Add { name, expire_after } => {
             let request = PoolRequest { name: name.to_string(), expire_after_s: expire_after.as_secs() };
             let answer = context.client.add_pool(&request).await?;
-            context.output.answer(&answer.raw, || format!("{}\n", answer.value.token.expose()))?;
+            context.output.deliver(&answer.raw, || format!("{}\n", answer.value.token.expose()))?;
         }
         Command::Ls => {
             let answer = context.client.list_pools().await?;

@@ -7,10 +7,9 @@ use agent::protocol::{Exec, Exit, Failed, FromAgent, PIECE, REVISION_SPAWN, ToAg
 use agent::sandbox::{ProgramAction, ProgramSelector, Running, Spawn};
 use clap::Args;
 use serde::Serialize;
-use tokio::io::AsyncReadExt;
 
 use super::error::CliError;
-use super::exec::{exit_code, write};
+use super::exec::{exit_code, read_input, write};
 use super::guest::{self, AgentReceiver, Guest, GuestError};
 use super::names::machine;
 use super::output::table;
@@ -178,9 +177,9 @@ async fn feed(mut guest: Guest, pid: i32) -> Result<(), CliError> {
     let mut stdin = tokio::io::stdin();
     let mut typed = vec![0; PIECE];
     loop {
-        let what = match stdin.read(&mut typed).await {
-            Ok(count @ 1..) => ProgramAction::Input(typed[..count].to_vec()),
-            _ => ProgramAction::InputEnd,
+        let what = match read_input(&mut stdin, &mut typed).await? {
+            0 => ProgramAction::InputEnd,
+            count => ProgramAction::Input(typed[..count].to_vec()),
         };
         let is_over = what == ProgramAction::InputEnd;
         let message = ToAgent::Tell { which: ProgramSelector::Pid(pid), what };

@@ -188,10 +188,14 @@ pub struct Arguments {
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
     arguments.one.check_unused()?;
-    let (detach, to, quiet) = (arguments.detach, arguments.to.clone(), arguments.quiet);
+    let Arguments { detach, quiet, .. } = arguments;
+    let mut to = arguments.to.clone();
+
     // Read inputs before installing the Ctrl-C handler, so that Ctrl-C still interrupts a blocked read of stdin.
     let sizes = Sizes { memory_bytes: arguments.ram, vcpus: arguments.vcpus, disk_bytes: arguments.disk };
     let mut request = request_of(arguments)?;
+    to.allows_cuts = request.output_limit_bytes.is_some() && request.outputs.is_empty();
+
     if limits::has_placeholders(&request.template) {
         let key = request.key.clone().unwrap_or_default();
         let run = Run { client: &context.client, request, sizes, is_detached: detach, is_quiet: quiet };

@@ -108,7 +108,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
                 lasts_s: add.lasts.map(|lasts| lasts.as_secs()),
             };
             let answer = client.add_user(&request).await?;
-            output.answer(&answer.raw, || {
+            output.deliver(&answer.raw, || {
                 let shown = |token: &str| if add.e2b { api::rules::as_key(token) } else { token.to_owned() };
                 answer.value.token.as_ref().map_or(String::new(), |token| shown(token.expose()) + "\n")
             })?;

@@ -9,13 +9,15 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use super::error::CliError;
 use super::names::machine_or_image;
-use super::output::{Output, print, printable};
+use super::output::{Output, print, printable, unless_closed};
 use super::{Context, size};
 use api::client::{Client, Found};
 use api::wire::{ErrorBody, Failed, Residency};
 
 /// Interval at which the node is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Minimum time between two lines of progress, where there is no progress bar.
+const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Wait until all memory of an image is on this node, and show the progress
 ///
@@ -47,7 +49,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
             let remedy = "run `farfork ls --all` to see why the machine exited";
             return Err(CliError::refused("GONE", format!("{id} has exited or was removed"), remedy));
         };
-        display.show(&residency)?;
+        unless_closed(display.show(&residency, Instant::now()))?;
         if let Some(Failed { reason, detail }) = residency.failed {
             let message = format!("the remaining memory of image {id} cannot be fetched: {reason}: {detail}");
             let lost = CliError::refused("LOST", message, "fork again from a node that has the complete image");
@@ -94,6 +96,7 @@ struct Display {
     output: Output,
     bar: Option<ProgressBar>,
     shown: Option<Residency>,
+    last_line_at: Option<Instant>,
 }
 
 impl Display {
@@ -104,15 +107,23 @@ impl Display {
             let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
             ProgressBar::new(0).with_style(style)
         });
-        Self { output, bar, shown: None }
+        Self { output, bar, shown: None, last_line_at: None }
     }
 
-    fn show(&mut self, residency: &Residency) -> Result<(), CliError> {
+    fn show(&mut self, residency: &Residency, now: Instant) -> Result<(), CliError> {
         if self.shown.as_ref() == Some(residency) {
             return Ok(());
         }
-        self.shown = Some(residency.clone());
+
         let is_last = residency.is_settled || residency.failed.is_some();
+        if self.output == Output::Table && self.bar.is_none() && !is_last {
+            if self.last_line_at.is_some_and(|then| now < then + LINE_INTERVAL) {
+                return Ok(());
+            }
+            self.last_line_at = Some(now);
+        }
+
+        self.shown = Some(residency.clone());
         match (&self.bar, self.output) {
             (_, Output::Json) => {
                 let line = serde_json::to_string(residency).expect("residency serializes to JSON");
@@ -137,4 +148,29 @@ fn line(residency: &Residency) -> String {
     let (here, all, wire) = (size::bytes(*resident_bytes), size::bytes(*data_bytes), size::bytes(*wire_bytes));
     let settled = residency.in_short();
     format!("settled: {settled}, {here} of {all}, {wire} on the wire, {faults} faults, {children} children\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_of_progress_are_rare_but_the_last_is_printed() {
+        let mut display = Display { output: Output::Table, bar: None, shown: None, last_line_at: None };
+        let began = Instant::now();
+
+        let mut printed = Vec::new();
+        for poll in 0..=30_u32 {
+            let residency = serde_json::json!({
+                "settled_percent": poll, "is_settled": poll == 30, "data_bytes": 30, "resident_bytes": poll, "remote_bytes": 0,
+                "faults": 0, "wire_bytes": 0, "children": 1, "sources": [],
+            });
+            let residency: Residency = serde_json::from_value(residency).unwrap();
+            display.show(&residency, began + POLL_INTERVAL * poll).unwrap();
+            if display.shown == Some(residency) {
+                printed.push(poll);
+            }
+        }
+        assert_eq!(printed, [0, 25, 30]);
+    }
 }

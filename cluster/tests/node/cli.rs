@@ -273,6 +273,14 @@ fn closed_stdout_does_not_hide_a_partial_result() {
 }
 
 #[test]
+fn advice_for_a_dead_socket_does_not_start_another_node() {
+    let directory = Node::start("").crash();
+    let socket = directory.path().join("run/farfork.sock");
+    let said = without_node(&["ls", "--socket", socket.to_str().unwrap()]);
+    assert!(said.code == Some(3) && said.err.contains("farfork up") && !said.err.contains("farfork node"), "{said:?}");
+}
+
+#[test]
 fn refused_upload_does_not_wait_for_the_end_of_stdin() {
     let mut import = Command::new(PROGRAM);
     import.args(["template", "import", "x", "-"]).env("FARFORK_SOCKET", "/nonexistent/farfork.sock");
@@ -422,5 +430,5 @@ fn older_agent_supports_its_original_features() {
     let mut flooded = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     drop(flooded.stdout.take());
     let said = CliOutput::of(flooded.wait_with_output().unwrap());
-    assert!(matches!(said.code, Some(0 | 141)) && said.err.is_empty(), "{said:?}");
+    assert!(said.code == Some(141) && said.err.is_empty(), "{said:?}");
 }

@@ -13,7 +13,7 @@ use uuid::Uuid;
 use super::display::Display;
 use super::error::JobError;
 use super::fetch::Fetcher;
-use super::follow::{Follower, Timeouts};
+use super::follow::{Follower, ResultHeader, Timeouts};
 use crate::cli::destination::Destination;
 use crate::cli::error::CliError;
 use crate::cli::output::{Output, print};
@@ -30,6 +30,9 @@ pub(in crate::cli) struct Outputs {
     /// Save the files that were kept from each task in DIR/TASK/
     #[arg(long, value_name = "DIR")]
     pub(in crate::cli) files: Option<PathBuf>,
+    /// Whether the user has asked for only the beginning of each task's output.
+    #[arg(skip)]
+    pub(in crate::cli) allows_cuts: bool,
 }
 
 impl Outputs {
@@ -95,9 +98,9 @@ pub(super) async fn follow(
     let mut sink = Sink::open(to.results)?;
     let display = RefCell::new(Display::start(quiet));
     display.borrow_mut().show(job);
-    let lost = Cell::new(0);
+    let incomplete = Incomplete::default();
     let results = follower.results(job.job.tasks, |line, header| {
-        lost.set(lost.get() + usize::from(header.is_output_lost));
+        incomplete.record(header);
         if header.files_bytes > 0 {
             fetcher.iter().for_each(|fetcher| fetcher.fetch(header.task));
         }
@@ -120,10 +123,7 @@ pub(super) async fn follow(
         Some(fetcher) => fetcher.finish().await,
         None => 0,
     };
-    if lost.get() > 0 {
-        eprintln!("{} results have no output: no reachable node has it", lost.get());
-    }
-    let unfetched = unfetched + lost.get();
+    let unfetched = unfetched + incomplete.report(to.allows_cuts);
     let ended = follower.ended().await?.value;
     let summary = display.borrow_mut().summary(&ended);
     drop(display);
@@ -156,9 +156,9 @@ pub(super) async fn results(job: &JobAnswer, follows: bool, to: Outputs, context
     let follower = Follower::new(client, id, timeouts);
     let fetcher = to.files.map(|directory| Fetcher::start(client, id, &directory, timeouts)).transpose()?;
     let mut sink = Sink::open(to.results)?;
-    let lost = Cell::new(0);
-    let take = |line: &[u8], header: super::follow::ResultHeader| {
-        lost.set(lost.get() + usize::from(header.is_output_lost));
+    let incomplete = Incomplete::default();
+    let take = |line: &[u8], header: ResultHeader| {
+        incomplete.record(header);
         if header.files_bytes > 0 {
             fetcher.iter().for_each(|fetcher| fetcher.fetch(header.task));
         }
@@ -174,7 +174,7 @@ pub(super) async fn results(job: &JobAnswer, follows: bool, to: Outputs, context
         Some(fetcher) => fetcher.finish().await,
         None => 0,
     };
-    Ok(if unfetched + lost.get() == 0 { Code::Ok.into() } else { Code::Partial.into() })
+    Ok(if unfetched + incomplete.report(to.allows_cuts) == 0 { Code::Ok.into() } else { Code::Partial.into() })
 }
 
 /// Returns success only if all tasks succeeded and all their output was fetched.
@@ -185,6 +185,34 @@ fn exit_code(job: &JobAnswer, unfetched: usize) -> ExitCode {
 fn code(job: &JobAnswer, unfetched: usize) -> Code {
     let is_all = job.job.is_ended && job.job.counts.succeeded == job.job.tasks;
     if is_all && unfetched == 0 { Code::Ok } else { Code::Partial }
+}
+
+/// Counts of the results that lack some of their task's output.
+#[derive(Default)]
+pub(super) struct Incomplete {
+    lost: Cell<usize>,
+    cut: Cell<usize>,
+}
+
+impl Incomplete {
+    pub(super) fn record(&self, header: ResultHeader) {
+        self.lost.update(|count| count + usize::from(header.is_output_lost));
+        self.cut.update(|count| count + usize::from(header.cut_bytes > 0));
+    }
+
+    /// Says what is missing, and returns the number of such results.
+    pub(super) fn report(&self, allows_cuts: bool) -> usize {
+        let lost = self.lost.get();
+        if lost > 0 {
+            eprintln!("{lost} results have no output: no reachable node has it");
+        }
+
+        let cut = if allows_cuts { 0 } else { self.cut.get() };
+        if cut > 0 {
+            eprintln!("the output or files of {cut} results were cut off: raise --output-limit of `farfork run`");
+        }
+        lost + cut
+    }
 }
 
 /// Where the job's result lines are written.

@@ -162,6 +162,9 @@ pub(super) struct ResultHeader {
     /// Whether the task's output is unavailable because no reachable node has it.
     #[serde(default)]
     pub(super) is_output_lost: bool,
+    /// Bytes of output and files that exceeded the job's limit.
+    #[serde(default)]
+    pub(super) cut_bytes: u64,
 }
 
 impl<'a> Follower<'a> {

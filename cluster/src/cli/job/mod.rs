@@ -42,7 +42,7 @@ use uuid::Uuid;
 
 use super::error::CliError;
 use super::names::id;
-use super::output::{Output, one_line, print, printable, short, table, time};
+use super::output::{Output, listing, one_line, print, printable, short, table, time, unless_closed};
 use super::{Context, INTERRUPTED, size};
 use api::client::Parsed;
 use api::wire::{JobAnswer, JobRow, JobsAnswer, LogQuery};
@@ -189,14 +189,16 @@ async fn run_simple(command: Command, context: &Context) -> Result<ExitCode, Cli
             let answer = job.get(context).await?;
             output.answer(&answer.raw, || shown(&answer.value))?;
         }
-        Command::Logs { job, task, follow } => logs(&job, task, follow, context).await?,
+        Command::Logs { job, task, follow } => unless_closed(logs(&job, task, follow, context).await)?,
         Command::Cancel { job } => {
             let answer = client.cancel_job(&job.job).await?;
             output.answer(&answer.raw, || format!("{}\n", in_short(&answer.value.job)))?;
         }
         Command::Results { job, follow, to } => {
             let job = job.get(context).await?;
-            return attach::results(&job.value, follow, to, context).await;
+            let is_export = to.files.is_some() || to.results.is_some();
+            let outcome = attach::results(&job.value, follow, to, context).await;
+            return if is_export { outcome } else { listing(outcome) };
         }
         Command::Rm { job } => {
             let answer = client.remove_job(&job.job).await?;
@@ -214,7 +216,7 @@ async fn logs(job: &Job, task: u32, follow: bool, context: &Context) -> Result<(
     loop {
         let Parsed { raw, value: log } = context.client.task_log(&id.to_string(), task, LogQuery { stdout, stderr }).await?;
         match context.output {
-            Output::Json => context.output.update(&raw, String::new)?,
+            Output::Json => context.output.deliver(&raw, String::new)?,
             Output::Table => {
                 print(&for_terminal(read(id, &log.stdout)?, std::io::stdout().is_terminal()))?;
                 let said = for_terminal(read(id, &log.stderr)?, std::io::stderr().is_terminal());

@@ -25,14 +25,14 @@ use serde_json::json;
 use tokio::sync::Semaphore;
 use types::{Digest, ExitCode as Code, Tenant};
 
-use super::attach::{Outputs, Sink};
+use super::attach::{Incomplete, Outputs, Sink};
 use super::error::JobError;
 use super::fetch::Fetcher;
 use super::follow::{Follower, Timeouts, submit, within_rate};
 use super::limits;
 use crate::cli::builds::{self, Sizes, Verbosity};
 use crate::cli::error::CliError;
-use crate::cli::output::{one_line, print};
+use crate::cli::output::{one_line, print, unless_closed};
 
 /// Number of templates that are prepared at once.
 const BUILDS_MAX: usize = 4;
@@ -129,8 +129,9 @@ struct Shared {
     /// Permits for tasks, if `--max-parallel` limits them.
     parallel: Semaphore,
     succeeded: Cell<usize>,
-    /// Whether a task has failed, or its output or files are lost.
+    /// Whether a task has failed, or its files are lost.
     is_partial: Cell<bool>,
+    incomplete: Incomplete,
 }
 
 impl Run<'_> {
@@ -162,6 +163,7 @@ impl Run<'_> {
             parallel: Semaphore::new(self.request.max_parallel.unwrap_or(0) as usize),
             succeeded: Cell::new(0),
             is_partial: Cell::new(false),
+            incomplete: Incomplete::default(),
         };
         let each = stream::iter(&groups).map(|group| self.run_group(group, &shared));
         each.buffer_unordered(GROUPS_MAX).try_collect::<()>().await?;
@@ -169,7 +171,8 @@ impl Run<'_> {
         if !self.is_quiet && !self.is_detached {
             eprintln!("{} of {tasks} tasks succeeded, with {count} templates", shared.succeeded.get());
         }
-        Ok(if shared.is_partial.get() { Code::Partial } else { Code::Ok }.into())
+        let incomplete = shared.incomplete.report(to.allows_cuts);
+        Ok(if shared.is_partial.get() || incomplete > 0 { Code::Partial } else { Code::Ok }.into())
     }
 
     async fn run_group(&self, group: &Group, shared: &Shared) -> Result<(), CliError> {
@@ -222,7 +225,8 @@ impl Run<'_> {
             Err(error) => return self.fail_group(group, &error, shared),
         };
         if self.is_detached {
-            return print(format!("{job}\n").as_bytes());
+            // The other groups are submitted even if nobody reads their IDs.
+            return unless_closed(print(format!("{job}\n").as_bytes()));
         }
         if !self.is_quiet {
             eprintln!("{}", one_line(&format!("job {job}: {} of {}", super::display::tasks_in_words(count), group.template)));
@@ -265,7 +269,8 @@ impl Run<'_> {
                 fetcher.iter().for_each(|fetcher| fetcher.fetch_as(header.task, result.task));
             }
             shared.succeeded.update(|count| count + usize::from(result.is_success));
-            shared.is_partial.update(|is_partial| is_partial || !result.is_success || result.is_output_lost);
+            shared.is_partial.update(|is_partial| is_partial || !result.is_success);
+            shared.incomplete.record(header);
             shared.sink.borrow_mut().write(&serde_json::to_vec(&result).map_err(invalid)?)
         });
         follower.with_events(results).await?;

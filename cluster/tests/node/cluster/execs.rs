@@ -134,6 +134,15 @@ fn real_command_travels_with_a_fork_or_branch() {
     assert!(late.code == Some(137) && late.err.contains("timed out"), "{late:?}");
     assert_eq!(node.machines().len(), 6, "children outlive their commands");
 
+    let cut = branch(&["--name", "cut", "--", "head", "-c", "5000000", "/dev/zero"]);
+    assert_eq!(cut.status.code(), Some(125), "{}", String::from_utf8_lossy(&cut.stderr));
+    for line in ["branch cut --name unread -- echo a", "exec cut --name named -- echo a"] {
+        let (_, closed) = std::io::pipe().unwrap();
+        let status = node.command(&line.split(' ').collect::<Vec<_>>()).stdout(closed).status().unwrap();
+        assert_eq!(status.code(), Some(141), "{line}");
+    }
+    node.json(&["kill", "cut", "unread"]);
+
     // Nobody would learn the ID of a child whose requesting node dies during the command.
     let mut waiting =
         node.command(&["branch", &parent, "--on", "node-1", "--timeout", "10m", "--", "sleep", "1000"]).spawn().unwrap();

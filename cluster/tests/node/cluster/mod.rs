@@ -26,6 +26,7 @@ mod repair;
 mod restarted;
 mod resumed;
 mod scale;
+mod scripts;
 mod sdks;
 mod shutdown;
 pub(crate) mod stage;

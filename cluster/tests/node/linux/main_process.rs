@@ -43,7 +43,7 @@ fn real_eval_returns_all_output_and_can_be_interrupted() {
     let code = "try:\n  while True: print(1)\nfinally: os.system('sleep 0.5; touch /tmp/stopped')";
     let mut endless = start_eval(&node, machine, code);
     drop(endless.stdout.take());
-    crate::support::wait(&mut endless);
+    assert_eq!(crate::support::wait(&mut endless).code(), Some(141));
     sh(&node, machine, "test -e /tmp/stopped");
 
     let said = interrupt(start_eval(&node, machine, "kept = 42\nprint('started')\nwhile True: pass"));

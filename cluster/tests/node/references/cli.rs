@@ -141,9 +141,19 @@ Results go to standard output, and everything else goes to standard error. With 
 
 const EXIT_CODES: &str = "`exec` exits with the exit code of the program that it ran, with 128 plus the signal number if a signal killed the program, with 127 if the program was not \
 found, with 126 if it cannot be executed, and with 125 if farfork itself failed. `eval` exits with 1 if the code raised an exception, and with 125 if farfork \
-failed. `run` and `job wait` exit with 5 unless all tasks succeeded; `run` of one machine exits as `exec` does.
+failed. `run` and `job wait` exit with 5 unless all tasks succeeded; `run` of one machine exits as `exec` does. `fork` and `branch` with a program \
+exit with its code, or with 125 if they are refused or its output exceeds their limit.
 
-A closed standard output, as in `farfork ls | head -1`, is not an error.
+If the reader closes standard output, as `head` does, the exit code depends on what is lost:
+
+| output | exit code |
+|---|---|
+| a listing, a log, events, or the report of a change | as if everything had been read |
+| an export, a patch, a new token, or the address of a server | 141, as after SIGPIPE |
+| the results of `run` and `job attach`, or of `job results` with `--results` or `--files` | 141; the job keeps running |
+| a program's output | the program's code if it has failed by then, otherwise 141 |
+
+A listing that lacks an unresponsive node exits with 0. It names the node in a warning, or in the JSON field `unheard`.
 
 ";
 

@@ -354,7 +354,7 @@ async fn follow_saves_results_and_files_and_sets_the_exit_code() {
         let results = [([with_files.clone(), result(0)].concat(), End::Clean)];
         let server = Server::start(Script { results: results.into(), job: Some(job.clone()), ..Script::default() });
         let at = server.directory.path();
-        let to = Outputs { results: Some(at.join("results")), files: Some(at.join("files")) };
+        let to = Outputs { results: Some(at.join("results")), files: Some(at.join("files")), allows_cuts: false };
         let followed = follow(&server.client(), &job, to, true, SHORT).await.unwrap();
         assert_eq!(followed, ExitCode::from(code));
         assert_eq!(std::fs::read_to_string(at.join("results")).unwrap(), [with_files.clone(), result(0)].concat());

@@ -1,0 +1,169 @@
+//! Guarantees for shell scripts: exit codes, and the positions of columns.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::path::Path;
+use std::process::Command;
+
+use super::stage::Cluster;
+use crate::support::{CliOutput, Node};
+
+/// The headings of all tables. Scripts select columns by position, so **a line may only grow at its end**.
+const HEADINGS: &str = include_str!("headings.txt");
+
+fn command(node: &Node, line: &str) -> Command {
+    let mut command = node.command(&line.split(' ').collect::<Vec<_>>());
+    command.current_dir(node.path());
+    command
+}
+
+fn run(node: &Node, line: &str) -> CliOutput {
+    CliOutput::of(command(node, line).output().unwrap())
+}
+
+#[test]
+fn exit_code_0_means_that_everything_was_done() {
+    let cluster = Cluster::with_fakes("exits", 1, 1);
+    cluster.template(0, "warm");
+    let node = cluster.node(0);
+    node.json(&["fork", "warm", "--name", "box"]);
+    let job = run(node, "run warm -n 1 --detach -- flood 2000000").out.trim().to_owned();
+
+    for (line, expected) in [
+        ("job wait JOB", 0),
+        ("job attach JOB --results /dev/null", 5),
+        ("job results JOB --results /dev/null", 5),
+        ("run warm -n 1 --results /dev/null -- flood 2000000", 5),
+        ("run {input} --input warm --results /dev/null -- flood 2000000", 5),
+        ("run warm -n 1 --output-limit 1KiB -- flood 2000", 0),
+        ("fork absent -- true", 125),
+        ("fork -- absent true", 125),
+        ("branch absent -- true", 125),
+        ("fork -- absent", 4),
+        ("branch -- absent", 4),
+    ] {
+        let said = run(node, &line.replace("JOB", &job));
+        assert_eq!(said.code, Some(expected), "{line}: {said:?}");
+    }
+
+    for (line, expected) in [
+        ("ls", 0),
+        ("inspect box", 0),
+        ("logs box --output json", 0),
+        ("events --no-follow", 0),
+        ("watch box", 0),
+        ("job logs JOB 0", 0),
+        ("job results JOB", 0),
+        ("run {input} --input warm --detach -- true", 0),
+        ("run warm -n 2 -- exit 1", 141),
+        ("run warm -n 2 --results /dev/stdout -- exit 1", 141),
+        ("run {input} --input warm -- exit 1", 141),
+        ("job attach JOB", 141),
+        ("job results JOB --files kept", 141),
+        ("exec box -- echo a", 141),
+        ("cluster token other", 141),
+        ("cluster pool add workers", 141),
+        ("user add ann --level read --tenant default", 141),
+        ("dashboard --no-open", 141),
+    ] {
+        let said = run_with_closed_stdout(node, &line.replace("JOB", &job));
+        assert_eq!(said.code, Some(expected), "{line}, with a closed stdout: {said:?}");
+    }
+
+    let unreadable = File::open(node.path()).unwrap();
+    let said = CliOutput::of(command(node, "exec -i box -- sleep 30000").stdin(unreadable).output().unwrap());
+    assert!(said.code == Some(125) && said.err.contains("standard input"), "{said:?}");
+}
+
+fn run_with_closed_stdout(node: &Node, line: &str) -> CliOutput {
+    let (_, closed) = std::io::pipe().unwrap();
+    CliOutput::of(command(node, line).stdout(closed).output().unwrap())
+}
+
+#[test]
+fn cut_export_fails_and_a_whole_one_is_recognized() {
+    let cluster = Cluster::new("exports", 1, 1);
+    cluster.template(0, "warm");
+    let node = cluster.node(0);
+    node.json(&["volume", "create", "data", "--size", "16MiB"]);
+
+    for (line, expected) in
+        [("volume export data -", 141), ("template export warm -", 141), ("volume export data /dev/stdout", 2)]
+    {
+        let said = run_with_closed_stdout(node, line);
+        assert_eq!(said.code, Some(expected), "{line}: {said:?}");
+    }
+
+    assert_eq!(run(node, "volume export data data.ffv").code, Some(0));
+    let said = run(node, "volume create copy --from data.ffv");
+    assert!(said.code == Some(2) && said.err.contains("farfork volume import copy"), "{said:?}");
+    assert_eq!(run(node, "volume import copy data.ffv").code, Some(0));
+}
+
+#[test]
+fn cells_keep_their_positions_in_both_layouts() {
+    let cluster = Cluster::new("layouts", 1, 1);
+    cluster.template(0, "warm");
+    let node = cluster.node(0);
+
+    // In `row`, a star stands for any cell.
+    let check = |layout: &str, line: &str, heading: &str, row: &str| {
+        let said = CliOutput::of(command(node, line).env("FARFORK_LS_LAYOUT", layout).output().unwrap());
+        let lines: Vec<Vec<&str>> =
+            said.out.lines().map(|line| line.split("  ").map(str::trim).filter(|cell| !cell.is_empty()).collect()).collect();
+        assert!(lines.len() >= 2 && lines[0].join("|") == heading, "{line}: {said:?}");
+        assert_eq!(lines[1].len(), row.split('|').count(), "{line}: {said:?}");
+        for (expected, cell) in row.split('|').zip(&lines[1]) {
+            assert!(expected == "*" || expected == *cell, "{line}: expected {row}: {said:?}");
+        }
+    };
+
+    let fork = "MACHINE|NODE|READY|ADDRESS|NAME|FIRST us|= SHELL+SEND+MAP+RESTORE+RUN|SHELL|VERIFIED";
+    check("", "fork warm --name box --label a=b --timings --verify", fork, "*|node-0|*|-|box|*|*|*|*");
+
+    let current = "MACHINE|NAME|TEMPLATE|STATE|NODE|AGE|PORTS";
+    let wide = format!("{current}|TENANT|PARENT|IMAGE|SETTLED|FIRST us|LABELS");
+    check("", "ls", current, "*|box|warm|running|node-0|*|-");
+    check("34b0956", "ls --wide", &wide, "*|box|warm|running|node-0|*|-|default|-|*|*|*|a=b");
+    check("34b0956", "ls", "MACHINE|NODE|IMAGE|PARENT|STATE|SETTLED|AGE|FIRST us", "*|node-0|*|-|running|*|*|*");
+
+    let paused = node.json(&["pause", "box"]);
+    let holder = &paused["copies"][0].as_str().unwrap()[28..];
+    check("", "ls --paused", "MACHINE|NAME|TEMPLATE|STATE|ON NODES|AGE|LABELS", "*|box|warm|paused|node-0|*|a=b");
+    check("34b0956", "ls --paused", "MACHINE|AGE|ON NODES|LABELS", &format!("*|*|{holder}|a=b"));
+}
+
+/// Reads the source, so that a new table, or one that is rarely printed, cannot be overlooked.
+#[test]
+fn headings_of_every_table_are_pinned() {
+    let mut found = BTreeSet::new();
+    collect_headings(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src/cli"), &mut found);
+
+    let pinned: BTreeSet<String> = HEADINGS.lines().map(str::to_owned).collect();
+    let changed: Vec<_> = pinned.symmetric_difference(&found).collect();
+    assert!(changed.is_empty(), "add columns only at the end, and record them in headings.txt: {changed:#?}");
+}
+
+/// Adds each list of capitalized strings in the source files that format tables.
+fn collect_headings(path: &Path, found: &mut BTreeSet<String>) {
+    if path.is_dir() {
+        for entry in fs::read_dir(path).unwrap() {
+            collect_headings(&entry.unwrap().path(), found);
+        }
+        return;
+    }
+
+    let source = fs::read_to_string(path).unwrap();
+    let product = source.split("mod tests {").next().unwrap();
+    if !product.replace("printable(", "").contains("table(") && !product.contains("table_of(") {
+        return;
+    }
+
+    for (list, _) in product.split('[').filter_map(|rest| rest.split_once(']')) {
+        let json = format!("[{}]", list.trim_end().trim_end_matches(','));
+        let cells: Vec<String> = serde_json::from_str(&json).unwrap_or_default();
+        if cells.len() > 1 && cells.iter().any(|cell| !cell.is_empty() && cell.chars().all(|c| c.is_ascii_uppercase())) {
+            found.insert(cells.join("|"));
+        }
+    }
+}
