@@ -10,7 +10,7 @@ use serde::Serialize;
 use types::{Name, Secret};
 
 use super::error::CliError;
-use super::output::Output;
+use super::output::{Output, shell_quote};
 use super::{paths, text};
 use ::node::quic::Credentials;
 use ::node::{DataDirectory, NodeAddress, NodeError};
@@ -77,7 +77,7 @@ impl PathArguments {
     /// Returns the `--data` and `--ca-passphrase-file` flags that the user gave, which must also be passed to `farfork node`.
     fn repeated_flags(&self) -> String {
         let places = [("--data", &self.data), ("--ca-passphrase-file", &self.ca_passphrase_file)];
-        places.iter().filter_map(|(flag, path)| Some(format!(" {flag} {}", path.as_ref()?.display()))).collect()
+        places.iter().filter_map(|(flag, path)| Some(format!(" {flag} {}", shell_quote(path.as_ref()?)))).collect()
     }
 
     fn directory(&self) -> Result<PathBuf, CliError> {

@@ -8,6 +8,7 @@ use thiserror::Error;
 use types::ExitCode;
 
 use crate::cli::error::CommandError;
+use crate::cli::output::shell_quote;
 use ::node::DataError;
 
 /// Reason why `farfork up` or `farfork down` failed.
@@ -32,6 +33,12 @@ pub enum UpError {
     TooLong { path: PathBuf },
     #[error("the local cluster in {} has {has}", directory.display())]
     Different { directory: PathBuf, has: String },
+    #[error("the nodes of the local cluster in {} are running with {setting}", directory.display())]
+    NeedsRestart { directory: PathBuf, setting: String },
+    #[error("{name} is a member of the cluster, but its data in {} is gone; the other nodes are running", data.display())]
+    DataLost { name: String, data: PathBuf, socket: PathBuf },
+    #[error("the data of {names} is gone, and the other nodes of the cluster have no quorum")]
+    QuorumLost { names: String, survivor: PathBuf, passphrase: PathBuf },
     #[error("`ip` not found; it is needed to give each node its own network namespace")]
     NoIp,
     #[error("`{command}` failed: {message}")]
@@ -60,16 +67,25 @@ impl CommandError for UpError {
             Self::Busy { .. } => "wait for it to finish, or choose another directory with --data".to_owned(),
             Self::Foreign { .. } => "name a new or an empty directory with --data".to_owned(),
             Self::Owner { .. } => "run as that user, or name another directory with --data".to_owned(),
-            Self::Damaged { file, .. } => {
-                format!("kill the nodes that `ps ax` shows with this directory, then remove {}", parent(file).display())
+            Self::Damaged { .. } => {
+                "repair the file or restore it from a copy, or start another cluster with --data; the nodes' data is not affected".to_owned()
             }
             Self::Newer { .. } => "use the newer farfork".to_owned(),
             Self::Io { .. } => "use --data to choose a writable directory on a local file system".to_owned(),
             Self::Data(error) => error.remedy().to_owned(),
             Self::TooLong { .. } => "use --data to choose a directory with a shorter path".to_owned(),
-            Self::Different { directory, .. } => format!(
-                "omit these flags, choose another directory with --data, or remove the cluster first: farfork down --purge --data {}",
-                directory.display()
+            Self::Different { .. } => "omit these flags, or start another cluster in a new directory with --data".to_owned(),
+            Self::NeedsRestart { directory, .. } => {
+                format!("run `farfork down --data {}`, which keeps their data, and then repeat this command", shell_quote(directory))
+            }
+            Self::DataLost { name, socket, .. } => format!(
+                "put the directory back; if it is gone for good, run `farfork node revoke {name} --socket {}`. Then repeat this command",
+                shell_quote(socket)
+            ),
+            Self::QuorumLost { survivor, passphrase, .. } => format!(
+                "put the data back; if it is gone for good, see what `farfork cluster recover --data {} --ca-passphrase-file {}` can save",
+                shell_quote(survivor),
+                shell_quote(passphrase)
             ),
             Self::NoIp => "install iproute2, or run all nodes on the loopback interface with --no-namespaces".to_owned(),
             Self::Ip { .. } | Self::Namespace { .. } => {
@@ -92,7 +108,7 @@ impl CommandError for UpError {
             Self::NoIp | Self::Ip { .. } | Self::Namespace { .. } => "NAMESPACES",
             Self::Start { .. } | Self::Exited { .. } => "NODE_ENDED",
             Self::Timeout { .. } => "DEADLINE_EXCEEDED",
-            Self::Different { .. } | Self::TooLong { .. } => "USAGE",
+            Self::Different { .. } | Self::NeedsRestart { .. } | Self::TooLong { .. } => "USAGE",
             _ => "LOCAL_CLUSTER",
         }
     }
@@ -101,12 +117,8 @@ impl CommandError for UpError {
         const UNREACHABLE: Option<i32> = Some(ExitCode::Unreachable as i32);
         match self {
             Self::Exited { code, .. } if *code == UNREACHABLE => ExitCode::Unreachable,
-            Self::Different { .. } | Self::TooLong { .. } | Self::Foreign { .. } => ExitCode::Usage,
+            Self::Different { .. } | Self::NeedsRestart { .. } | Self::TooLong { .. } | Self::Foreign { .. } => ExitCode::Usage,
             _ => ExitCode::Refused,
         }
     }
-}
-
-fn parent(file: &Path) -> &Path {
-    file.parent().unwrap_or(file)
 }

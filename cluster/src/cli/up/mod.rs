@@ -29,7 +29,7 @@ use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::error::CliError;
-use super::output::{Output, table};
+use super::output::{Output, shell_quote, table};
 use super::progress::Progress;
 use super::{INTERRUPTED, paths};
 use ::node::CpuChoice;
@@ -147,6 +147,8 @@ pub(super) fn up(arguments: &Arguments, output: Output) -> Result<ExitCode, CliE
         Some(state) => arguments.reconcile_with(state, &directory)?,
         None => arguments.begin().map_err(|error| UpError::io(directory.path(), error))?,
     };
+    directory.check_sockets(&state)?;
+
     let was_up = state.running()? == state.nodes.len();
     let mut nodes = Nodes::new(&directory, state);
     if was_up {
@@ -177,9 +179,13 @@ fn bring_up(nodes: &mut Nodes<'_>) -> Result<Option<ExitCode>, CliError> {
             up = nodes.bring_up() => up.map(|()| None),
         }
     });
-    if !matches!(outcome, Ok(None))
-        && let Err(error) = nodes.stop()
-    {
+
+    let keeps_nodes = match &outcome {
+        Ok(interrupted) => interrupted.is_none(),
+        // Only a running cluster can give up the lost member.
+        Err(error) => matches!(error.downcast_ref(), Some(UpError::DataLost { .. })),
+    };
+    if !keeps_nodes && let Err(error) = nodes.stop() {
         eprintln!("could not stop all started nodes ({error}); run `farfork down` to retry");
     }
     outcome
@@ -224,6 +230,8 @@ impl Arguments {
     /// Checks the flags against an existing cluster, whose node count and network cannot change.
     fn reconcile_with(&self, mut state: State, directory: &Directory) -> Result<State, UpError> {
         let different = |has: String| Err(UpError::Different { directory: directory.path().to_owned(), has });
+        let needs_restart = |setting: String| Err(UpError::NeedsRestart { directory: directory.path().to_owned(), setting });
+
         // If an earlier `up` failed before creating the cluster, start over.
         let is_begun = state.nodes.iter().any(|node| membership::files::is_member(&directory.node_paths(node).data));
         if !is_begun && state.running()? == 0 {
@@ -239,19 +247,19 @@ impl Arguments {
         }
         if !self.flags.is_empty() && self.flags != state.flags {
             if state.running()? > 0 {
-                return different("nodes that run with other flags".to_owned());
+                return needs_restart("other flags".to_owned());
             }
             state.flags.clone_from(&self.flags);
         }
         if self.no_guest_network && !state.is_offline {
             if state.guest_network.is_some() && state.running()? > 0 {
-                return different("nodes that run with a guest network".to_owned());
+                return needs_restart("a guest network".to_owned());
             }
             state.is_offline = true;
         }
         if self.cpu.is_some_and(|cpu| state.cpu != Some(cpu)) {
             if state.running()? > 0 {
-                return different(format!("nodes that run with --cpu {}", state.cpu.unwrap_or_default()));
+                return needs_restart(format!("--cpu {}", state.cpu.unwrap_or_default()));
             }
             state.cpu = self.cpu;
         }
@@ -288,7 +296,7 @@ impl Up {
             text.push_str(&format!("\nguests cannot have a network: {why}\n"));
         }
         let socket = self.nodes.first().map(|node| shell_quote(&node.socket)).unwrap_or_default();
-        let data = directory.map(|path| format!(" --data {}", shell_quote(&path.display().to_string()))).unwrap_or_default();
+        let data = directory.map(|path| format!(" --data {}", shell_quote(path))).unwrap_or_default();
         let export = if is_current { String::new() } else { format!("  export FARFORK_SOCKET={socket}\n") };
         text.push_str(&format!(
             "\nnow try:\n{export}  farfork fork python --name a\n  farfork exec -it a sh\n  farfork down{data}\n"
@@ -313,11 +321,6 @@ impl Down {
         }
         text
     }
-}
-
-/// Quotes a path for a shell, if necessary.
-fn shell_quote(text: &str) -> String {
-    shlex::try_quote(text).expect("paths contain no NUL byte").into_owned()
 }
 
 #[cfg(test)]

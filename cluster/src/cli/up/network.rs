@@ -87,6 +87,11 @@ pub(super) fn free_on_loopback(count: usize) -> io::Result<Vec<SocketAddr>> {
     sockets?.iter().map(UdpSocket::local_addr).collect()
 }
 
+/// Returns whether another socket is bound to this address.
+pub(super) fn is_taken(address: SocketAddr) -> bool {
+    UdpSocket::bind(address).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+}
+
 /// Runs `work` on a new thread, inside `namespace` if given. Sockets that it creates stay in that namespace.
 pub(super) fn in_namespace<T: Send>(namespace: Option<&str>, work: impl FnOnce() -> T + Send) -> Result<T, UpError> {
     let there = || {

@@ -67,14 +67,20 @@ impl<'a> Nodes<'a> {
         if self.state.running()? == 0 {
             self.choose_guest_network();
         }
+        if !self.state.is_isolated {
+            self.replace_taken_ports()?;
+        }
         self.directory.write(&self.state)?;
         if self.state.is_isolated && self.state.running()? == 0 {
             self.make_network()?;
         }
-        if !is_member(&self.node_paths(0).data) {
+
+        // As long as any member has its data, the cluster exists.
+        if !(0..count).any(|index| is_member(&self.node_paths(index).data)) {
             let node = &self.state.nodes[0];
             member::begin(&self.node_paths(0).data, &node.name, node.address, &self.directory.passphrase())?;
         }
+
         // Start all members before waiting for any: a quorum may need all of them.
         progress.say(format!("{count} nodes: start"));
         let (members, others): (Vec<_>, Vec<_>) = (0..count).partition(|index| is_member(&self.node_paths(*index).data));
@@ -83,12 +89,18 @@ impl<'a> Nodes<'a> {
                 self.start(*index)?;
             }
         }
-        for index in members {
-            self.wait_for_response(index).await?;
+        for index in &members {
+            self.wait_for_response(*index).await?;
+        }
+
+        // Voters come first, so this is a voter if any is left.
+        let sponsor = members[0];
+        if !others.is_empty() {
+            self.check_never_joined(&others, sponsor).await?;
         }
         for index in others {
             progress.say(format!("{count} nodes: {} joins", self.state.nodes[index].name));
-            self.join(index).await?;
+            self.join(index, sponsor).await?;
             self.start(index)?;
             self.wait_for_response(index).await?;
         }
@@ -126,6 +138,25 @@ impl<'a> Nodes<'a> {
         self.state.guest_network = chosen.ok();
     }
 
+    /// Gives a free port to each stopped node whose port another program has taken.
+    fn replace_taken_ports(&mut self) -> Result<(), UpError> {
+        let recorded: Vec<_> = self.state.nodes.iter().map(|node| node.address).collect();
+        let mut displaced = Vec::new();
+        for node in &mut self.state.nodes {
+            if !node.runs()? && network::is_taken(node.address) {
+                displaced.push(node);
+            }
+        }
+
+        // The ports of the other stopped nodes are free too, and have to be skipped.
+        let free = network::free_on_loopback(recorded.len()).map_err(|error| UpError::io(self.directory.path(), error))?;
+        let unused = free.into_iter().filter(|address| !recorded.contains(address));
+        for (node, address) in displaced.into_iter().zip(unused) {
+            node.address = address;
+        }
+        Ok(())
+    }
+
     fn make_network(&mut self) -> Result<(), UpError> {
         if let Some(left) = self.state.namespaces.take() {
             left.remove(self.state.nodes.iter().map(|node| &node.name))?;
@@ -154,6 +185,11 @@ impl<'a> Nodes<'a> {
         command.args(flags::of_node(&self.state, index, server::daemon::capacity(None).memory_bytes));
         if let Some(namespace) = self.state.namespace(node) {
             command.arg("--peer-namespace").arg(network::path(&namespace));
+        } else {
+            // Ports may have changed since the log recorded them.
+            for voter in self.state.nodes.iter().filter(|other| other.votes && other.name != node.name) {
+                command.args(["--voters", &voter.address.to_string()]);
+            }
         }
         command.arg("--data").arg(&node_paths.data).arg("--socket").arg(&node_paths.socket);
         command.arg("--ca-passphrase-file").arg(self.directory.passphrase());
@@ -176,12 +212,45 @@ impl<'a> Nodes<'a> {
         Ok(())
     }
 
-    /// Requests a join token for a node, and joins it to the cluster.
-    async fn join(&mut self, index: usize) -> Result<(), CliError> {
+    /// Fails if one of these nodes, which lack a member's files, is a member according to node `sponsor`.
+    ///
+    /// Such a node is not replaced without the user: its directory may only have been moved, and may have the last copy of data.
+    async fn check_never_joined(&mut self, indices: &[usize], sponsor: usize) -> Result<(), CliError> {
+        // A stale read, because the quorum may be lost too.
+        let what = format!("{} lists the members", self.state.nodes[sponsor].name);
+        let request = async |client: &Client| client.cluster(true).await.map(|answer| Some(answer.value.nodes));
+        let rows = self.poll_until(&what, sponsor, request).await?;
+
+        let mut lost = Vec::new();
+        for &index in indices {
+            if let Some(row) = rows.iter().find(|row| row.name == self.state.nodes[index].name.as_str()) {
+                lost.push((index, row));
+            }
+        }
+        let Some(&(index, row)) = lost.first() else { return Ok(()) };
+
+        let NodePaths { data: survivor, socket, .. } = self.node_paths(sponsor);
+        let lost_voters: Vec<&str> = lost.iter().filter(|(_, row)| row.votes).map(|(_, row)| row.name.as_str()).collect();
+        if 2 * lost_voters.len() >= rows.iter().filter(|row| row.votes).count() {
+            let passphrase = self.directory.passphrase();
+            return Err(UpError::QuorumLost { names: lost_voters.join(", "), survivor, passphrase }.into());
+        }
+
+        self.wait_for_quorum(sponsor).await?;
+        Err(UpError::DataLost { name: row.name.clone(), data: self.node_paths(index).data, socket }.into())
+    }
+
+    async fn wait_for_quorum(&mut self, index: usize) -> Result<(), CliError> {
+        let what = format!("{} has a quorum", self.state.nodes[index].name);
+        self.poll_until(&what, index, async |client| client.cluster(false).await.map(|_| Some(()))).await
+    }
+
+    /// Requests a join token for a node from node `sponsor`, and joins it to the cluster.
+    async fn join(&mut self, index: usize, sponsor: usize) -> Result<(), CliError> {
         let Node { name, votes, .. } = self.state.nodes[index].clone();
-        self.poll_until("node-1 has a quorum", 0, async |client| client.cluster(false).await.map(|_| Some(()))).await?;
+        self.wait_for_quorum(sponsor).await?;
         let (role, what) = (if votes { Role::Voter } else { Role::Learner }, format!("a join token for {name} is issued"));
-        let token = self.poll_until(&what, 0, async |client| {
+        let token = self.poll_until(&what, sponsor, async |client| {
             let request = TokenRequest { name: name.to_string(), role };
             client.create_join_token(&request).await.map(|answer| Some(answer.value.token))
         });
@@ -272,18 +341,18 @@ fn last_error(log: &Path, before: u64) -> io::Result<(String, Option<String>)> {
     let mut bytes = Vec::new();
     file.take(LOG_TAIL_BYTES).read_to_end(&mut bytes)?;
     let text = String::from_utf8_lossy(&bytes);
-    let mut lines = text.lines().rev().map(str::trim).filter(|line| !line.is_empty());
-    let last = lines.next().unwrap_or_default();
-    // `CliError::report` prints the remedy on the last line, after `try: `.
-    let (line, remedy) = match last.strip_prefix("try: ") {
-        Some(remedy) => (lines.next().unwrap_or_default(), Some(remedy.to_owned())),
-        // In a clap usage error, the cause is on an earlier line.
-        None if last.starts_with("For more information") => {
-            (lines.find(|line| line.starts_with("error: ")).unwrap_or(last), None)
-        }
-        None => (last, None),
+    let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
+
+    let Some(start) = lines.iter().rposition(|line| line.starts_with("error: ")) else {
+        return Ok((lines.last().copied().unwrap_or_default().to_owned(), None));
     };
-    Ok((line.strip_prefix("error: ").unwrap_or(line).to_owned(), remedy))
+
+    // `CliError::report` prints a message, which may have several lines, and the remedy. Other threads may log after that.
+    let report = &lines[start..];
+    let remedy = report.iter().find_map(|line| line.strip_prefix("try: "));
+    let length = report.iter().position(|line| line.starts_with("try: ")).unwrap_or(1);
+    let message = report[..length].join(" ");
+    Ok((message.trim_start_matches("error: ").to_owned(), remedy.map(str::to_owned)))
 }
 
 #[cfg(test)]
@@ -299,6 +368,10 @@ mod tests {
         };
         let words = |line: &str, remedy: Option<&str>| (line.to_owned(), remedy.map(str::to_owned));
         assert_eq!(said("INFO ready\nerror: no KVM\n  try: load it\n", 0), words("no KVM", Some("load it")));
+        assert_eq!(
+            said("error: no fork:\ndenied\n  try: allow it\nWARN late\n", 0),
+            words("no fork: denied", Some("allow it"))
+        );
         assert_eq!(said("INFO ready\nthread panicked\n\n", 0), words("thread panicked", None));
         assert_eq!(
             said("error: bad flag\n\nUsage: farfork\n\nFor more information, try '--help'.\n", 0),

@@ -199,14 +199,19 @@ impl Directory {
         Ok(Some(State { format: FORMAT, ..state }))
     }
 
-    /// Writes the state atomically, readable only by its owner.
-    pub(super) fn write(&self, state: &State) -> Result<(), UpError> {
+    /// Fails if the path of a node's socket is too long.
+    pub(super) fn check_sockets(&self, state: &State) -> Result<(), UpError> {
         for node in &state.nodes {
             let path = self.node_paths(node).socket;
             if path.as_os_str().len() > SOCKET_BYTES_MAX {
                 return Err(UpError::TooLong { path });
             }
         }
+        Ok(())
+    }
+
+    /// Writes the state atomically, readable only by its owner.
+    pub(super) fn write(&self, state: &State) -> Result<(), UpError> {
         let bytes = serde_json::to_vec_pretty(state).expect("the value serializes to JSON");
         files::replace(&self.handle, STATE, &bytes).map_err(|error| UpError::io(self.path.join(STATE), error))
     }
@@ -314,7 +319,7 @@ mod tests {
     fn overlong_socket_path_is_rejected_early() {
         let path = tempfile::tempdir().unwrap();
         let directory = Directory::make(&path.path().join("x".repeat(100))).unwrap();
-        assert!(matches!(directory.write(&State::new(1, true).unwrap()), Err(UpError::TooLong { .. })));
+        assert!(matches!(directory.check_sockets(&State::new(1, true).unwrap()), Err(UpError::TooLong { .. })));
     }
 
     #[test]

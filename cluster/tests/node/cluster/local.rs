@@ -42,6 +42,13 @@ impl Local {
         serde_json::from_str(&said.out).unwrap()
     }
 
+    /// Runs a command against a node. It must succeed.
+    fn request(&self, node: &str, arguments: &[&str]) {
+        let socket = self.path().join(node).join("farfork.sock");
+        let said = CliOutput::of(Command::new(PROGRAM).args(arguments).arg("--socket").arg(socket).output().unwrap());
+        assert_eq!(said.code, Some(0), "{arguments:?}: {said:?}");
+    }
+
     /// Returns the contents of `up.json`, or null if there is none.
     fn state(&self) -> Value {
         let text = std::fs::read(self.path().join("up.json")).unwrap_or_default();
@@ -129,6 +136,9 @@ fn local_cluster_starts_stops_and_restarts_with_its_state() {
     assert_eq!((&again["was_up"], &again["nodes"]), (&true.into(), &up["nodes"]));
     let fewer = local.run(&["up", "--nodes", "2"]);
     assert_eq!((fewer.code, &*fewer.error_code()), (Some(2), "USAGE"), "{fewer:?}");
+    let other = CliOutput::of(local.command(&["up"]).args(["--", "--on-stop", "preserve"]).output().unwrap());
+    assert!(other.code == Some(2) && other.err.contains("farfork down --data"), "{other:?}");
+    assert!(!fewer.err.contains("--purge") && !other.err.contains("--purge"), "{fewer:?} {other:?}");
     // A killed node is restarted, and the others are left alone.
     let before = pids(&up);
     kill_process(Pid::from_raw(before[2].try_into().unwrap()).unwrap(), Signal::KILL).unwrap();
@@ -175,17 +185,61 @@ fn startup_failure_names_the_node_and_its_log_and_stops_the_others() {
     let up = local.json(&["up", "--nodes", "2", "--no-namespaces"]);
     local.voter_ids(2);
     local.json(&["down"]);
-    let address = up["nodes"][1]["address"].as_str().unwrap();
-    assert!(address.starts_with("127.0.0.1:"), "{up}");
-    let taken = UdpSocket::bind(address).unwrap();
+
+    let record = local.path().join("node-2/data/cluster.json");
+    let sound = std::fs::read(&record).unwrap();
+    std::fs::write(&record, "?").unwrap();
     let failed = local.run(&["up"]);
     assert_eq!((failed.code, &*failed.error_code()), (Some(4), "NODE_ENDED"), "{failed:?}");
-    let log = up["nodes"][1]["log"].as_str().unwrap();
-    assert!(failed.err.contains("node-2 exited") && failed.err.contains(log) && failed.err.contains("in use"), "{failed:?}");
+    for expected in ["node-2 exited", up["nodes"][1]["log"].as_str().unwrap(), "is damaged", "restore the file"] {
+        assert!(failed.err.contains(expected), "{expected}: {failed:?}");
+    }
     local.assert_nothing_runs(&Value::Null);
-    drop(taken);
+    std::fs::write(&record, sound).unwrap();
+
+    // One of two voters is no quorum, whichever is missing.
+    for name in ["node-1", "node-2"] {
+        let aside = local.0.path().join("aside");
+        std::fs::rename(local.path().join(name), &aside).unwrap();
+        let failed = local.run(&["up"]);
+        assert!(failed.code == Some(4) && failed.err.contains(&format!("the data of {name} is gone")), "{failed:?}");
+        local.assert_nothing_runs(&Value::Null);
+        std::fs::rename(&aside, local.path().join(name)).unwrap();
+    }
     local.json(&["up"]);
     local.voter_ids(2);
+}
+
+#[test]
+fn cluster_survives_taken_ports_and_the_loss_of_its_first_node() {
+    let local = Local::new();
+    let up = local.json(&["up", "--no-namespaces"]);
+    let before = local.voter_ids(3);
+    local.json(&["down"]);
+
+    // A port that cannot be bound is taken as well.
+    let _taken = [0, 1, 2].map(|node| UdpSocket::bind(up["nodes"][node]["address"].as_str().unwrap()));
+    local.json(&["up"]);
+    assert_eq!(local.voter_ids(3), before);
+    local.json(&["down"]);
+
+    std::fs::remove_dir_all(local.path().join("node-1")).unwrap();
+    let refused = local.run(&["up"]);
+    assert!(refused.code == Some(4) && refused.err.contains("farfork node revoke node-1"), "{refused:?}");
+    assert!(!local.path().join("node-1").exists(), "no second cluster was created");
+
+    local.request("node-2", &["node", "revoke", "node-1"]);
+    local.json(&["up"]);
+    assert_eq!(local.voter_ids(3).iter().filter(|id| before.contains(id)).count(), 2);
+}
+
+#[test]
+fn long_path_is_the_only_complaint() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut up = Command::new(PROGRAM);
+    up.args(["up", "--no-guest-network", "--data"]).arg(directory.path().join("x".repeat(100)));
+    let said = CliOutput::of(up.output().unwrap());
+    assert!(said.code == Some(2) && said.err.starts_with("error: socket path"), "{said:?}");
 }
 
 #[test]
