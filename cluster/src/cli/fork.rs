@@ -212,6 +212,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     let request = ForkRequest {
         purpose: None,
         is_replacement: false,
+        child_purpose: api::wire::Purpose::User,
         wait_ms: wait.map(super::lifetime::milliseconds),
         from,
         count,

@@ -9,7 +9,7 @@ use strum::{EnumIter, EnumString, IntoEnumIterator, IntoStaticStr};
 pub enum ErrorCode {
     /// The given digits match the ID of more than one machine, image, node or job.
     ///
-    /// Give more digits from the end of the ID; the message lists the candidates.
+    /// Give more digits from the end of the ID, or an ID in place of a name; the message lists the candidates.
     AmbiguousId,
     /// The audit log cannot be written, so the node rejects every request that changes state. Machines keep running.
     ///

@@ -6,8 +6,16 @@ use uuid::Uuid;
 
 use crate::ShortId;
 
-/// Label that holds a machine's name. As a label, the name is kept by every operation and version that keeps labels.
+/// Label that encodes a machine's name in stored records and between nodes.
 pub const NAME_LABEL: &str = "farfork.name";
+/// Label that shows which template a machine is building.
+pub const BUILD_LABEL: &str = "farfork.build";
+/// Label that shows which volume a machine has mounted for the E2B gateway. Between nodes, it also encodes that purpose.
+pub const VOLUME_HELPER_LABEL: &str = "farfork.volume-helper";
+/// Label that shows that a machine belongs to a diff or a merge.
+pub const DIFF_LABEL: &str = "farfork.diff";
+/// Labels that a client's request must not have.
+pub const RESERVED_LABELS: [&str; 4] = [NAME_LABEL, BUILD_LABEL, VOLUME_HELPER_LABEL, DIFF_LABEL];
 /// Label that holds the source of a machine whose template has only a hidden name, such as `docker://python:3.13`.
 pub const TEMPLATE_LABEL: &str = "farfork.template";
 /// The templates that a node builds at their first use.

@@ -65,7 +65,7 @@ struct BuildMachine<'a> {
 
 impl Parent for BuildMachine<'_> {
     fn connect(&self) -> Result<UnixStream, EngineError> {
-        self.machines.connect(&self.id.to_string()).map_err(|error| match error {
+        self.machines.connect(self.id).map_err(|error| match error {
             NodeError::Engine(error) => error,
             other => EngineError { kind: ErrorKind::Guest, message: other.to_string(), remedy: other.remedy() },
         })
@@ -85,6 +85,6 @@ impl Parent for BuildMachine<'_> {
     }
 
     fn console(&self) -> Vec<u8> {
-        self.machines.machine(&self.id.to_string()).map(|machine| machine.console).unwrap_or_default()
+        self.machines.machine(self.id).map(|machine| machine.console).unwrap_or_default()
     }
 }

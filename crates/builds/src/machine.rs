@@ -10,12 +10,12 @@ use agent::client::GuestError;
 use agent::protocol::{FromAgent, REVISION_SPAWN, ToAgent};
 use agent::sandbox::FileOperation;
 use api::ErrorCode;
-use api::wire::{Egress, ForkRequest, ForkSource, Terms};
+use api::rules::BUILD_LABEL;
+use api::wire::{Egress, ForkRequest, ForkSource, Purpose, Terms};
 use dockerfile::Config;
 use machines::guest::{Agent, file_request, round_trip, send_content, write_file};
 use membership::OperationError;
 use node::guest::start::{self, Start};
-use node::registry::BUILD_LABEL;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
@@ -106,6 +106,7 @@ impl Build<'_> {
             on: builds.local.member().is_ok().then(|| builds.local.id().to_string()),
             network: network == Network::Required,
             terms,
+            child_purpose: Purpose::Build,
             ..ForkRequest::of(ForkSource::Template(name.to_string()))
         };
         // If the build is cancelled meanwhile, the task drops its result, which kills the machine.
@@ -167,19 +168,18 @@ impl Build<'_> {
 
 impl Machine {
     pub(crate) async fn connect(&self) -> Result<Agent, BuildError> {
-        let stream =
-            self.builds().machines.connect_to_agent(self.id.to_string()).await.map_err(|error| match error.api_code() {
-                ErrorCode::Ended | ErrorCode::UnknownMachine => BuildError::MachineExited,
-                _ => BuildError::Operation(error),
-            })?;
+        let stream = self.builds().machines.connect_to_agent(self.id).await.map_err(|error| match error.api_code() {
+            ErrorCode::Ended | ErrorCode::UnknownMachine => BuildError::MachineExited,
+            _ => BuildError::Operation(error),
+        })?;
         stream.set_nonblocking(true)?;
         Ok(Agent::handshake(Box::new(tokio::net::UnixStream::from_std(stream)?)).await?)
     }
 
     /// Returns the memory in bytes that the machine has written since its fork.
     pub(crate) async fn private_bytes(&self) -> Result<u64, BuildError> {
-        let id = self.id.to_string();
-        let view = self.builds().local.host().run_read_only(move |service| service.machines().machine(&id)).await?;
+        let id = self.id;
+        let view = self.builds().local.host().run_read_only(move |service| service.machines().machine(id)).await?;
         Ok(view.usage.map_or(0, |usage| usage.private_bytes))
     }
 
@@ -251,7 +251,7 @@ impl Drop for Machine {
 
 async fn kill(builds: Arc<Builds>, machine: MachineId) {
     // The kill fails only if the machine has exited, or the node is stopping.
-    let killed = builds.local.host().work(move |service| service.machines().kill(&[machine.to_string()], false, None)).await;
+    let killed = builds.local.host().work(move |service| service.machines().kill_one(machine)).await;
     if let Err(error) = killed {
         tracing::debug!(%machine, %error, "cannot kill the build machine");
     }

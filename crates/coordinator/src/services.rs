@@ -127,7 +127,7 @@ impl Services {
         let pauses = Pauses::new(&local, &quotas, &files, &paused, &bucket, &locator, &checkpoints, &volumes, &forks);
         let machines = Machines::new(&local, &secrets, &locator, &checkpoints, &pauses);
         let moves = Moves::new(&local, &histories, &checkpoints, &volumes, &forks);
-        let rollbacks = Rollbacks::new(&local, &images, &locator, &histories, &checkpoints, &forks, &machines);
+        let rollbacks = Rollbacks::new(&local, &images, &locator, &histories, &checkpoints, &forks, &machines, &moves);
         let inspector = Inspector::new(&local, &locator, &histories, &checkpoints, &forks, &machines);
         let merges = Merges::new(&local, &quotas, &templates, &images, &histories, &checkpoints, &inspector);
         let history_requests = HistoryRequests::new(&local, &moves, &rollbacks, &inspector, &merges);

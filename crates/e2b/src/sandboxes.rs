@@ -112,7 +112,7 @@ pub(crate) async fn connect(
         return Ok((StatusCode::CREATED, Json(resumed.with_tokens(&origin))));
     }
     if sandbox.record.ends_unix_ms.is_some_and(|ends| ends < now_ms() + lifetime_ms) {
-        gateway.services.machines.renew_lifetime(sandbox.record.id, lifetime_ms)?;
+        gateway.services.machines.extend_lifetime(sandbox.record.id, lifetime_ms).await?;
     }
     Ok((StatusCode::OK, Json(sandbox.with_tokens(&origin))))
 }
@@ -159,7 +159,7 @@ pub(crate) async fn set_timeout(
 ) -> Result<StatusCode, Refusal> {
     check_running(&sandbox)?;
     let timeout = life.timeout.ok_or_else(|| Refusal::bad("the request body has no timeout field"))?;
-    gateway.services.machines.renew_lifetime(sandbox.record.id, lifetime_ms(timeout))?;
+    gateway.services.machines.renew_lifetime(sandbox.record.id, lifetime_ms(timeout)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use agent::protocol::FromAgent;
 use agent::sandbox::{FileOperation, Stat};
-use api::wire::{ForkRequest, ForkSource, Terms, VolumeMode, VolumeMount};
+use api::rules::VOLUME_HELPER_LABEL;
+use api::wire::{ForkRequest, ForkSource, Purpose, Terms, VolumeMode, VolumeMount};
 use api::{Caller, ErrorCode};
 use axum::Json;
 use axum::body::Body;
@@ -19,7 +20,6 @@ use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::TryStreamExt;
 use machines::guest::{Agent, file_request};
-use node::registry::VOLUME_HELPER_LABEL;
 use rustix::fs::FileType;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -142,11 +142,9 @@ async fn mount(
             volumes: vec![VolumeMount { name: name.clone(), path: HELPER_MOUNT.to_owned(), mode }],
             ..Terms::default()
         };
-        match services
-            .forks
-            .fork(&caller, ForkRequest { terms, ..ForkRequest::of(ForkSource::Template(template.to_string())) })
-            .await
-        {
+        let from = ForkSource::Template(template.to_string());
+        let request = ForkRequest { terms, child_purpose: Purpose::VolumeHelper, ..ForkRequest::of(from) };
+        match services.forks.fork(&caller, request).await {
             Err(error) if error.code() == ErrorCode::VolumeInUse.as_str() && Instant::now() < deadline => {
                 tokio::time::sleep(BUSY_POLL_INTERVAL).await;
             }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-use api::wire::{JobHere, LogQuery, TaskFrom};
+use api::wire::{JobHere, LogQuery, Purpose, TaskFrom};
 use control::State;
 use control::command::Kept;
 use control::quota::Amounts;
@@ -290,8 +290,7 @@ impl Tasks {
         }
         for ((id, error), assignment) in report.failures.into_iter().zip(&mut assignments) {
             // If the child disconnected before it got its identity, its exit reason may be more specific than the fork's error.
-            let exit =
-                self.host.work(move |service: &Service| Ok(service.machines().machine(&id.to_string())?.machine.exit)).await;
+            let exit = self.host.work(move |service: &Service| Ok(service.machines().machine(id)?.machine.exit)).await;
             let reason = match exit {
                 Ok(Some(Exit { ended, .. })) if ended.reason != Reason::Killed => ended.reason,
                 _ => error.reason().unwrap_or(Reason::ForkFailed),
@@ -320,6 +319,7 @@ impl Tasks {
     /// Returns the settings of a batch's machines, with their volumes opened.
     async fn settings_of(&self, payload: &Payload) -> Result<MachineSettings, String> {
         let mut settings = MachineSettings::new(payload.terms()).map_err(|error| format!("{error}; {}", error.remedy()))?;
+        settings.purpose = Purpose::Task;
         self.volumes.open(&mut settings).await.map_err(|error| format!("{error}; {}", error.remedy()))?;
         Ok(settings)
     }
@@ -341,7 +341,6 @@ impl Tasks {
                 verify: false,
                 network,
                 tenant: Some(key.tenant),
-                is_task: true,
                 settings,
             })?;
             Ok((report, from))

@@ -12,7 +12,7 @@ use membership::background::run_to_completion;
 use membership::{ClusterError, LocalNode, Membership, OperationError};
 use node::history::{self, Ancestor};
 use node::settings::Record;
-use node::{NodeError, ShortId};
+use node::{MachineGuard, NodeError, ShortId};
 use serde::{Deserialize, Serialize};
 use storage::paused::{entry, record_of};
 use storage::templates::Templates;
@@ -129,7 +129,7 @@ impl Checkpoints {
         let this = Arc::clone(self);
         self.histories.state_with_histories().await?;
         run_to_completion(async move {
-            let _guard = this.local.lock_machine(id).await;
+            let guard = this.histories.locator().lock_here(id).await?;
             let machine = this.local.machine(id)?;
             this.quotas.check_storage_quota(&machine.tenant).await?;
             this.local.until_settled(machine.image).await?;
@@ -138,14 +138,18 @@ impl Checkpoints {
             let event = Event { message, ..history::event(EventKind::Checkpoint, id, None) };
             let (tenant, name) = (machine.tenant.clone(), names::checkpoint(&machine.tenant, event.id));
             let named = name.clone();
-            let record = (!machine.is_task && !machine.is_temporary()).then(|| machine.record());
+            let record = machine.purpose.is_user().then(|| machine.record());
             let saving = this.templates.make_image(&name, move |service| {
                 let history = service.machines().history_of(&machine);
                 service.admit_snapshot(id).and_then(|()| service.snapshot(id, &named)).map(|_| history)
             });
             let history = history::with_event(&saving.await?, event.clone());
             this.add_checkpoint(event.id, tenant, Some(id), encode(&history, record.as_ref())).await?;
-            this.local.service().machines().add_event(event.clone(), &[])?;
+            if let Err(ended) = this.local.service().machines().add_event(&guard, event.clone(), &[]) {
+                // The request fails, so it must not leave a checkpoint.
+                this.remove_saved(&name.tenant, event.id).await?;
+                return Err(ended.into());
+            }
             Ok(Checkpoint {
                 id: event.id,
                 machine: id,
@@ -179,20 +183,27 @@ impl Checkpoints {
         Ok(())
     }
 
-    /// Writes a machine's egress rules into its checkpoints, so that a restore does not bring back earlier ones. The caller holds
-    /// the machine's lock.
-    pub(crate) async fn update_saved_egress(&self, id: MachineId) -> Result<(), OperationError> {
-        let Ok(member) = self.local.member() else { return Ok(()) };
-        if checkpoints_of(&member.consensus.stale(), id).next().is_none() {
-            return Ok(());
-        }
+    /// Returns whether a machine has checkpoints, according to the local replica.
+    pub(crate) fn exist_for(&self, id: MachineId) -> bool {
+        checkpoints_of(&self.local.stale_state(), id).next().is_some()
+    }
+
+    /// Writes a machine's egress rules and lifetime into its checkpoints, so that a restore does not bring back earlier ones.
+    pub(crate) async fn update_saved_terms(&self, guard: &MachineGuard) -> Result<(), OperationError> {
+        let id = guard.id();
         let record = self.local.machine(id)?.record();
-        let state = member.read().await?;
-        let is_outdated =
-            |saved: &Saved| record_in(&state, saved.view.id).is_some_and(|old| old.terms.egress != record.terms.egress);
-        let outdated: Vec<Saved> = checkpoints_of(&state, id).filter(is_outdated).collect();
-        for Saved { tenant, view, history } in outdated {
-            self.add_checkpoint(view.id, tenant, Some(id), encode(&history, Some(&record))).await?;
+        let state = self.local.member()?.read().await?;
+        let checkpoints: Vec<Saved> = checkpoints_of(&state, id).collect();
+        let newest = checkpoints.last().map(|saved| saved.view.id);
+
+        for Saved { tenant, view, history } in checkpoints {
+            let Some(old) = record_in(&state, view.id) else { continue };
+
+            // Lifetimes change often, and a write delays a checkpoint's expiry. A restore reads only the newest checkpoint.
+            let needs_lifetime = newest == Some(view.id) && old.terms.lifetime_ms != record.terms.lifetime_ms;
+            if needs_lifetime || old.terms.egress != record.terms.egress {
+                self.add_checkpoint(view.id, tenant, Some(id), encode(&history, Some(&record))).await?;
+            }
         }
         Ok(())
     }
@@ -202,10 +213,31 @@ impl Checkpoints {
     /// # Errors
     /// Fails if the checkpoint is not found, or without a quorum.
     pub async fn remove_checkpoint(&self, caller: &Caller, given: &str) -> Result<Checkpoint, OperationError> {
-        let saved = find_checkpoint(&*self.local.member()?.read().await?, caller, given)?;
-        self.histories.commit_history(HistoryStep::RemoveCheckpoint(saved.view.id)).await?;
-        self.templates.remove_if_present(&self.local.caller(), &names::checkpoint(&saved.tenant, saved.view.id)).await?;
+        let state = self.local.member()?.read().await?;
+        let saved = find_checkpoint(&state, caller, given)?;
+        self.pass_on_lifetime(&state, &saved.view).await?;
+        self.remove_saved(&saved.tenant, saved.view.id).await?;
         Ok(saved.view)
+    }
+
+    /// Copies a machine's lifetime from its newest checkpoint, if that is about to be removed, to the one before.
+    async fn pass_on_lifetime(&self, state: &State, removed: &Checkpoint) -> Result<(), ClusterError> {
+        let last_two: Vec<Saved> = checkpoints_of(state, removed.machine).rev().take(2).collect();
+        if let [newest, previous] = last_two.as_slice()
+            && newest.view.id == removed.id
+            && let Some(record) = record_in(state, removed.id)
+            && record_in(state, previous.view.id).is_some_and(|old| old.terms.lifetime_ms != record.terms.lifetime_ms)
+        {
+            let encoded = encode(&previous.history, Some(&record));
+            self.add_checkpoint(previous.view.id, previous.tenant.clone(), Some(removed.machine), encoded).await?;
+        }
+        Ok(())
+    }
+
+    async fn remove_saved(&self, tenant: &Tenant, id: Uuid) -> Result<(), OperationError> {
+        self.histories.commit_history(HistoryStep::RemoveCheckpoint(id)).await?;
+        self.templates.remove_if_present(&self.local.caller(), &names::checkpoint(tenant, id)).await?;
+        Ok(())
     }
 
     /// Returns what the children of a template inherit if it holds a checkpoint: they stay in its lineage.

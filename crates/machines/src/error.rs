@@ -2,9 +2,11 @@
 
 use agent::client::GuestError;
 use api::ErrorCode;
+use api::wire::Purpose;
 use membership::ServiceError;
+use node::registry::Machine;
 use thiserror::Error;
-use types::MachineId;
+use types::{MachineId, NodeId};
 use uuid::Uuid;
 
 /// Reason why a diff, merge, checkpoint, rollback, adoption or move failed.
@@ -48,6 +50,10 @@ pub(crate) enum HistoryError {
     NotGone { id: MachineId, node: String },
     #[error("another request is rolling back or moving machine {0}")]
     Contended(MachineId),
+    #[error("machine {id} has moved to node {node} meanwhile, so nothing was changed")]
+    MovedAway { id: MachineId, node: NodeId },
+    #[error("cannot {action} machine {id}: it belongs to {purpose}")]
+    Managed { action: &'static str, id: MachineId, purpose: Purpose },
 }
 
 impl ServiceError for HistoryError {
@@ -64,6 +70,8 @@ impl ServiceError for HistoryError {
             Self::NoDestination(_) => ErrorCode::NoPlace,
             Self::NoTerms { .. } | Self::NotGone { .. } | Self::Contended(_) => ErrorCode::Refused,
             Self::MayStillRun { .. } => ErrorCode::Unreachable,
+            Self::MovedAway { .. } => ErrorCode::Busy,
+            Self::Managed { .. } => ErrorCode::Refused,
         }
     }
 
@@ -95,6 +103,10 @@ impl ServiceError for HistoryError {
                 "start that node, or remove it (farfork node rm) if it has stopped for good; or fork the checkpoint instead"
             }
             Self::NotGone { .. } | Self::Contended(_) => "`farfork show ID` prints the machine's state; retry if necessary",
+            Self::MovedAway { .. } => "repeat the request",
+            Self::Managed { .. } => {
+                "the node ends such a machine when its work is done; to keep its state, use `farfork fork ID`"
+            }
         }
     }
 }
@@ -106,4 +118,10 @@ impl From<GuestError> for HistoryError {
             error => Self::Guest { message: format!("{:.1024}", error.to_string()), remedy: error.remedy() },
         }
     }
+}
+
+/// Checks that a machine is a user's.
+pub(crate) fn check_own(machine: &Machine, action: &'static str) -> Result<(), HistoryError> {
+    let purpose = machine.purpose;
+    if purpose.is_user() { Ok(()) } else { Err(HistoryError::Managed { action, id: machine.forked.id, purpose }) }
 }

@@ -73,7 +73,7 @@ pub struct Arrival {
 pub(crate) fn inspection(from: api::wire::ForkSource, tenant: &Tenant) -> ForkRequest {
     let mut request = ForkRequest::of(from);
     (request.tenant, request.purpose) = (Some(tenant.to_string()), Some(api::wire::ForkPurpose::Inspection));
-    request.terms.labels.insert("farfork.diff".to_owned(), String::new());
+    request.terms.labels.insert(api::rules::DIFF_LABEL.to_owned(), String::new());
     request.terms.lifetime_ms = u64::try_from((COMPARE_TIMEOUT + Duration::from_secs(60)).as_millis()).ok();
     request
 }
@@ -92,6 +92,10 @@ impl Histories {
     #[must_use]
     pub fn new(local: &Arc<LocalNode>, locator: &Arc<Locator>) -> Arc<Self> {
         Arc::new(Self { local: local.clone(), locator: locator.clone() })
+    }
+
+    pub(crate) fn locator(&self) -> &Locator {
+        &self.locator
     }
 
     /// Returns the cluster's state, if all nodes can read steps of histories.
@@ -143,8 +147,8 @@ impl Histories {
     pub(crate) async fn find_with_history(&self, caller: &Caller, given: &str) -> Result<(Record, NodeId), OperationError> {
         let (given, tenant) = (self.locator.names().resolve(caller, given).await?, caller.tenant().cloned());
         let Some(node) = self.locator.node_of_machine(caller, &given, false).await? else {
-            let reading =
-                self.local.host().run_read_only(move |service| service.machines().full_record(&given, tenant.as_ref()));
+            let id = self.locator.machine_of(caller, &given)?;
+            let reading = self.local.host().run_read_only(move |service| service.machines().full_record(id));
             return Ok((reading.await?, self.local.id()));
         };
         let record = self.send_history_request(node, &HistoryRequest::Describe(given.clone(), tenant)).await?;

@@ -3,24 +3,27 @@
 use std::collections::{HashMap, HashSet};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use api::Caller;
 use api::rules::is_machine_name;
 use api::wire::{Egress, Failure, KillAnswer, KillRequest, Listed, Machine, MachineAnswer, MachinesAnswer, MachinesQuery};
+use api::{Caller, ErrorCode};
 use control::state::format::WITH_CATALOG;
 use futures_util::StreamExt;
+use membership::background::run_to_completion;
 use membership::directory::DirectoryRequest;
-use membership::peers::{self, CallError};
+use membership::peers::{self, CallError, TRANSFER_TIMEOUT};
 use membership::{LocalNode, Membership, OperationError};
-use node::registry;
 use node::service::{Service, check_count};
 use node::settings::lifetime;
 use node::view::{failure, machine, machine_answer};
+use node::{MachineGuard, registry};
+use parking_lot::Mutex;
 use tenants::secrets::SecretStore;
 use types::{ImageId, MachineId, NodeId};
 
 use crate::checkpoints::Checkpoints;
+use crate::error::HistoryError;
 use crate::locator::{Location, Locator};
 use crate::names::template_name;
 use crate::pause::Pauses;
@@ -31,6 +34,8 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 const LOCATE_CONCURRENCY: usize = 16;
 /// Timeout for other nodes to kill machines.
 const KILL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for which a request waits for a new lifetime to reach the machine's checkpoints, and the delay between attempts.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Operations on existing machines.
 pub struct Machines {
@@ -39,6 +44,8 @@ pub struct Machines {
     locator: Arc<Locator>,
     checkpoints: Arc<Checkpoints>,
     pauses: Arc<Pauses>,
+    /// Machines whose new lifetime has yet to be written into their checkpoints.
+    unsaved: Mutex<HashSet<MachineId>>,
 }
 
 impl Machines {
@@ -57,6 +64,7 @@ impl Machines {
             locator: locator.clone(),
             checkpoints: checkpoints.clone(),
             pauses: pauses.clone(),
+            unsaved: Mutex::default(),
         })
     }
 
@@ -218,9 +226,12 @@ impl Machines {
     /// # Errors
     /// [`OperationError`] if the caller has no such machine on this node.
     pub async fn show_machine(&self, caller: &Caller, given: String) -> Result<MachineAnswer, OperationError> {
-        let id = self.locator.machine_of(caller, given).await?;
+        self.describe(self.locator.machine_of(caller, &given)?).await
+    }
+
+    pub(crate) async fn describe(&self, id: MachineId) -> Result<MachineAnswer, OperationError> {
         let describing =
-            self.local.host().run_read_only(move |service| Ok(machine_answer(service, service.machines().machine(&id)?)));
+            self.local.host().run_read_only(move |service| Ok(machine_answer(service, service.machines().machine(id)?)));
         let mut answer = describing.await?;
         answer.machine.template = answer.machine.template.take().or_else(|| self.template_of(&answer.machine));
         answer.machine.node = self.local.member().ok().map(|member| member.node());
@@ -232,10 +243,10 @@ impl Machines {
     /// # Errors
     /// [`OperationError`] if the caller has no such running machine on this node, or the disk is full or fails.
     pub async fn page_out(&self, caller: &Caller, given: String) -> Result<MachineAnswer, OperationError> {
-        let id = self.locator.machine_of(caller, given).await?;
+        let id = self.locator.machine_of(caller, &given)?;
         let page_out = move |service: &Service| {
-            service.machines().page_out_now(&id)?;
-            Ok(machine_answer(service, service.machines().machine(&id)?))
+            service.machines().page_out_now(id)?;
+            Ok(machine_answer(service, service.machines().machine(id)?))
         };
         Ok(self.local.host().run_mutating(page_out).await?)
     }
@@ -245,41 +256,125 @@ impl Machines {
     /// # Errors
     /// [`OperationError`] if the lifetime is out of range, or the caller has no such running machine on this node.
     pub async fn set_lifetime(
-        &self,
+        self: &Arc<Self>,
         caller: &Caller,
         given: String,
         lifetime_ms: Option<u64>,
     ) -> Result<MachineAnswer, OperationError> {
-        let lifetime = lifetime(lifetime_ms)?;
-        let id = self.locator.machine_of(caller, given).await?;
-        let set = move |service: &Service| {
-            let id = service.machines().set_lifetime(&id, lifetime)?;
-            Ok(machine_answer(service, service.machines().machine(&id.to_string())?))
+        lifetime(lifetime_ms)?;
+        let id = self.locator.machine_of(caller, &given)?;
+        let guard = match self.locator.lock_here(id).await {
+            Ok(guard) => guard,
+            Err(error) => return self.forward_lifetime(error, lifetime_ms).await,
         };
-        Ok(self.local.host().run_mutating(set).await?)
+
+        // This is one call, so that a full queue cannot fail a request whose change has been made.
+        let setting = self.local.change(&guard, move |service, guard| {
+            service.machines().set_lifetime(guard, lifetime(lifetime_ms)?)?;
+            Ok(machine_answer(service, service.machines().machine(id)?))
+        });
+        let answer = setting.await?;
+        self.save_lifetime(guard).await;
+        Ok(answer)
     }
 
-    /// Sets the remaining lifetime of a running machine at once, without waiting in the node's call queue.
+    /// Sets the remaining lifetime of a running machine, without waiting in the node's call queue.
     ///
     /// # Errors
     /// [`OperationError`] if the lifetime is out of range, or the machine does not run on this node.
-    pub fn renew_lifetime(&self, id: MachineId, lifetime_ms: u64) -> Result<(), OperationError> {
-        self.local.service().machines().set_lifetime(&id.to_string(), lifetime(Some(lifetime_ms))?)?;
+    pub async fn renew_lifetime(self: &Arc<Self>, id: MachineId, lifetime_ms: u64) -> Result<(), OperationError> {
+        let lifetime = lifetime(Some(lifetime_ms))?;
+        let guard = match self.locator.lock_here(id).await {
+            Ok(guard) => guard,
+            Err(error) => return self.forward_lifetime(error, Some(lifetime_ms)).await.map(drop),
+        };
+
+        self.local.service().machines().set_lifetime(&guard, lifetime)?;
+        self.save_lifetime(guard).await;
         Ok(())
+    }
+
+    /// Like [`Self::renew_lifetime`], but never shortens the lifetime.
+    ///
+    /// # Errors
+    /// As [`Self::renew_lifetime`].
+    pub async fn extend_lifetime(self: &Arc<Self>, id: MachineId, lifetime_ms: u64) -> Result<(), OperationError> {
+        let lifetime = lifetime(Some(lifetime_ms))?;
+        let guard = self.locator.lock_here(id).await?;
+
+        let ends = self.local.machine(id)?.ends;
+        if ends.zip(lifetime).is_some_and(|(ends, lifetime)| ends < Instant::now() + lifetime) {
+            self.local.service().machines().set_lifetime(&guard, lifetime)?;
+            self.save_lifetime(guard).await;
+        }
+        Ok(())
+    }
+
+    /// Sends a lifetime after its machine, if `error` says that this has moved. Otherwise returns the error.
+    async fn forward_lifetime(&self, error: OperationError, lifetime_ms: Option<u64>) -> Result<MachineAnswer, OperationError> {
+        let Some(&HistoryError::MovedAway { id, node }) = error.downcast_ref::<HistoryError>() else { return Err(error) };
+        Ok(self.local.member()?.call(node, &peers::set_lifetime(id, lifetime_ms), TRANSFER_TIMEOUT).await?)
+    }
+
+    /// Writes a machine's new lifetime into its checkpoints. Without a quorum, that continues in the background, since a refusal
+    /// would let the machine expire.
+    async fn save_lifetime(self: &Arc<Self>, guard: MachineGuard) {
+        let id = guard.id();
+        if !self.checkpoints.exist_for(id) {
+            return;
+        }
+
+        // The guard is kept for the first attempt, so that the machine cannot leave this node before it.
+        let saving = tokio::time::timeout(SAVE_TIMEOUT, self.checkpoints.update_saved_terms(&guard));
+        if !matches!(saving.await, Ok(Ok(()))) && self.unsaved.lock().insert(id) {
+            tracing::warn!(machine = %id, "cannot save a new lifetime in the machine's checkpoint; will retry");
+            tokio::spawn(Arc::clone(self).retry_saving(id));
+        }
+    }
+
+    /// Updates a machine's checkpoints once there is a quorum.
+    async fn retry_saving(self: Arc<Self>, id: MachineId) {
+        let Ok(member) = self.local.member() else { return };
+        loop {
+            tokio::time::sleep(SAVE_TIMEOUT).await;
+            if member.read().await.is_err() {
+                continue;
+            }
+
+            let guard = self.local.lock_machine(id).await;
+            if self.checkpoints.update_saved_terms(&guard).await.is_ok() || !self.is_running_locally(id) {
+                self.unsaved.lock().remove(&id);
+                return;
+            }
+        }
     }
 
     /// Replaces the rules for a running machine's outgoing traffic.
     ///
     /// # Errors
     /// [`OperationError`] if the rules are invalid, or the machine does not run on this node. If the machine has checkpoints, also
-    /// without a quorum; the rules then apply, but a rollback after the machine's loss would not have them.
-    pub async fn set_egress(&self, id: MachineId, egress: Egress) -> Result<(), OperationError> {
+    /// without a quorum. The earlier rules then stay, unless the code is [`ErrorCode::OutcomeUnknown`].
+    pub async fn set_egress(self: &Arc<Self>, id: MachineId, egress: Egress) -> Result<(), OperationError> {
         let machine = self.local.service().machines().known(id);
         self.secrets.prepare_headers(&machine.map(|machine| machine.tenant).unwrap_or_default(), Some(&egress)).await?;
-        // The guest can delay this, so it may occupy only one place in the node's queue.
-        let _guard = self.local.lock_machine(id).await;
-        self.local.host().run_mutating(move |service| service.machines().set_egress(id, egress)).await?;
-        self.checkpoints.update_saved_egress(id).await
+
+        let guard = self.locator.lock_here(id).await?;
+        let has_checkpoints = self.checkpoints.exist_for(id);
+        if has_checkpoints {
+            self.local.member()?.read().await?;
+        }
+
+        let this = Arc::clone(self);
+        run_to_completion(async move {
+            this.local.change(&guard, move |service, guard| service.machines().set_egress(guard, egress)).await?;
+            if has_checkpoints && let Err(error) = this.checkpoints.update_saved_terms(&guard).await {
+                let message =
+                    format!("machine {id} has the new rules, but its checkpoints may still have the old ones: {error}");
+                return Err(OperationError::new(ErrorCode::OutcomeUnknown, message, "repeat the request"));
+            }
+            Ok(())
+        })
+        .await
     }
 
     /// Returns the CPU time that a machine has used; zero if it no longer runs.
@@ -287,7 +382,7 @@ impl Machines {
     /// # Errors
     /// [`OperationError`] if this node has no such machine.
     pub async fn cpu_time(&self, id: MachineId) -> Result<Duration, OperationError> {
-        let machine = self.local.host().run_read_only(move |service| service.machines().machine(&id.to_string())).await?;
+        let machine = self.local.host().run_read_only(move |service| service.machines().machine(id)).await?;
         Ok(Duration::from_micros(machine.usage.unwrap_or_default().cpu_us))
     }
 
@@ -297,12 +392,12 @@ impl Machines {
         self.local.service().machines().known(id).is_some_and(|machine| machine.is_live())
     }
 
-    /// Opens a stream to the agent of a Linux guest. `id` is a result of [`Self::machine_of`].
+    /// Opens a stream to the agent of a Linux guest.
     ///
     /// # Errors
     /// [`OperationError`] if the machine does not run on this node, or is not ready yet.
-    pub async fn connect_to_agent(&self, id: String) -> Result<UnixStream, OperationError> {
-        Ok(self.local.host().run_mutating(move |service| service.machines().connect(&id)).await?)
+    pub async fn connect_to_agent(&self, id: MachineId) -> Result<UnixStream, OperationError> {
+        Ok(self.local.host().run_mutating(move |service| service.machines().connect(id)).await?)
     }
 
     /// Kills a machine that runs on this node or is paused.
@@ -324,10 +419,11 @@ impl Machines {
     #[cfg(feature = "bench")]
     pub async fn probe(
         &self,
-        id: String,
+        given: String,
         commands: Vec<vm::probe::Command>,
     ) -> Result<Vec<node::engine::Probed>, OperationError> {
-        Ok(self.local.host().run_mutating(move |service| service.machines().probe(&id, &commands)).await?)
+        let id = self.local.service().machines().id_of(&given, None)?;
+        Ok(self.local.host().run_mutating(move |service| service.machines().probe(id, &commands)).await?)
     }
 }
 

@@ -21,7 +21,7 @@ use membership::{ClusterError, LocalNode, Membership, OperationError};
 use node::peers::Stream;
 use node::registry::Machine;
 use node::settings::Record;
-use node::{NodeError, ShortId};
+use node::{MachineGuard, NodeError, ShortId};
 use parking_lot::Mutex;
 use storage::paused::record_of;
 use tokio::sync::Semaphore;
@@ -29,6 +29,7 @@ use tokio::time::Instant;
 use types::{MachineId, NodeId, Tenant};
 use uuid::Uuid;
 
+use crate::error::HistoryError;
 use crate::names::Names;
 
 /// Timeout for a node to describe or list its machines.
@@ -232,7 +233,7 @@ impl Locator {
         let disconnected = |detail: String| ClusterError::NoAnswer { node, detail };
         if node == self.local.id() {
             let _turn = self.connects.acquire().await;
-            let stream = self.local.host().run_read_only(move |service| service.machines().connect(&id.to_string())).await?;
+            let stream = self.local.host().run_read_only(move |service| service.machines().connect(id)).await?;
             let stream = stream.set_nonblocking(true).and_then(|()| tokio::net::UnixStream::from_std(stream));
             return Ok(Box::new(stream.map_err(|error| disconnected(error.to_string()))?));
         }
@@ -376,8 +377,8 @@ impl Locator {
 
     /// Waits for an operation on a machine, such as a rollback. Then forgets the machine if it has ended, or else describes it.
     pub(crate) async fn forget_ended_here(&self, id: MachineId) -> Option<Record> {
-        let _guard = self.local.lock_machine(id).await;
-        self.local.service().machines().forget_ended(id);
+        let guard = self.local.lock_machine(id).await;
+        self.local.service().machines().forget_ended(&guard);
         self.local.service().machines().known(id).as_ref().map(Machine::record)
     }
 
@@ -394,18 +395,26 @@ impl Locator {
         Some(ClusterError::MachineLost { given: given.to_owned(), cause: machine.ended?.detail }.into())
     }
 
-    /// Resolves a machine ID among the machines of the caller's tenant on this node. For an admin of all tenants, returns
-    /// `given` unchanged.
+    /// Resolves an ID or ID suffix among the caller's machines on this node.
     ///
     /// # Errors
-    /// Fails if the ID matches none of the tenant's machines, or several.
-    pub async fn machine_of(&self, caller: &Caller, given: String) -> Result<String, OperationError> {
-        let Some(tenant) = caller.tenant().cloned() else { return Ok(given) };
-        Ok(self
-            .local
-            .host()
-            .run_read_only(move |service| Ok(service.machines().id_of(&given, Some(&tenant))?.to_string()))
-            .await?)
+    /// Fails if it matches none of them, or several.
+    pub fn machine_of(&self, caller: &Caller, given: &str) -> Result<MachineId, OperationError> {
+        Ok(self.local.service().machines().id_of(given, caller.tenant())?)
+    }
+
+    /// Locks a machine of this node. If it has been paused or moved during the wait, the error says so.
+    pub(crate) async fn lock_here(&self, id: MachineId) -> Result<MachineGuard, OperationError> {
+        let guard = self.local.lock_machine(id).await;
+        let Err(unknown) = self.local.machine(id) else { return Ok(guard) };
+
+        // The search waits for the lock.
+        drop(guard);
+        match Box::pin(self.node_of_machine(&self.local.caller(), &id.to_string(), false)).await? {
+            Some(node) => Err(HistoryError::MovedAway { id, node }.into()),
+            None if self.local.machine(id).is_ok() => Err(HistoryError::Contended(id).into()),
+            None => Err(unknown.into()),
+        }
     }
 
     /// Finds a caller's paused machine by its ID or short ID. Without a quorum, uses the local replica.
@@ -432,7 +441,7 @@ fn paused_matching<'a>(state: &'a State, short: &'a ShortId) -> impl Iterator<It
 }
 
 pub(crate) fn runs(machine: &Machine) -> bool {
-    machine.is_live() && !machine.is_task && !machine.is_inspection
+    machine.is_live() && !machine.purpose.is_task() && !machine.purpose.is_inspection()
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ use node::published::{Ports, Published};
 use node::registry::Machine;
 use node::service::Offer;
 use node::view::us;
-use node::{MachineSettings, NodeError, Service, history};
+use node::{MachineGuard, MachineSettings, NodeError, Service, history};
 use parking_lot::Mutex;
 use storage::paused::CANDIDATES_MAX;
 use storage::volumes::Volumes;
@@ -37,10 +37,9 @@ use uuid::Uuid;
 
 use crate::POLL_INTERVAL;
 use crate::checkpoints::Checkpoints;
-use crate::error::HistoryError;
+use crate::error::{HistoryError, check_own};
 use crate::fork::{Forks, check_open, spec_of};
 use crate::history::{Arrival, Histories, HistoryRequest, history_in};
-use crate::rollbacks::check_own;
 
 const DRAIN_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of machines that a draining node moves at once, for two cores.
@@ -160,7 +159,8 @@ impl Moves {
     }
 
     async fn move_from_here(self: &Arc<Self>, id: MachineId, to: NodeId) -> Result<Moved, OperationError> {
-        let (_guard, state) = (self.local.lock_machine(id).await, self.histories.state_with_histories().await?);
+        let guard = self.local.lock_machine(id).await;
+        let state = self.histories.state_with_histories().await?;
         let machine = self.local.machine(id)?;
         check_movable(&machine)?;
         if to == self.local.id() {
@@ -169,7 +169,7 @@ impl Moves {
         check_open(&state, to)?;
         let volumes = self.volumes.local_volumes()?;
         let terms = Arc::clone(&machine.terms);
-        let mut transition = self.local.service().begin(id, Step::Move)?;
+        let mut transition = self.local.service().begin(&guard, Step::Move)?;
         self.local.until_settled(machine.image).await?;
         self.checkpoints.keep_branch_state(id).await;
         // The machine's entry keeps its ports open.
@@ -181,8 +181,8 @@ impl Moves {
         let began = Instant::now();
         let mut offer = None;
         let sending = async {
-            self.local.host().run_mutating(move |service| service.stop_vcpus(id)).await?;
-            let (frozen, mut arrival) = self.freeze_for_move(id, handover).await?;
+            self.local.change(&guard, Service::stop_vcpus).await?;
+            let (frozen, mut arrival) = self.freeze_for_move(&guard, handover).await?;
             self.local.member()?.lend(to, ImageKey { tenant: arrival.record.tenant.clone(), digest: frozen.digest });
             offer = Some(frozen);
             volumes.publish_written(&mut arrival.record).await?;
@@ -193,9 +193,9 @@ impl Moves {
         if let Err(error) = sent {
             if self.cancel_handover(handover).await? {
                 self.local
-                    .run_unlimited(move |service| {
+                    .change_unlimited(&guard, move |service, guard| {
                         offer.iter().for_each(|offer| service.withdraw(offer));
-                        let published = service.machines().set_published(id, &ports);
+                        let published = service.machines().set_published(guard, &ports);
                         published.unwrap_or_else(|error| tracing::warn!(machine = %id, %error, "cannot publish ports again"));
                         transition.cancel();
                     })
@@ -207,7 +207,7 @@ impl Moves {
             is_lost =
                 self.local.member()?.consensus.stale().histories.handovers.get(&handover).is_none_or(|of| of.stage == Taken);
         }
-        if self.local.run_unlimited(move |service| service.leave(id)).await? == Some(Reason::Killed) {
+        if self.local.change_unlimited(&guard, Service::leave).await? == Some(Reason::Killed) {
             if let Err(CallError::Cluster(error)) = self.local.member()?.call(to, &peers::kill_one(id), TRANSFER_TIMEOUT).await
             {
                 return Err(error.into());
@@ -239,12 +239,13 @@ impl Moves {
     }
 
     /// Freezes a stopped machine, and closes its ports, which the other node may open on the same host.
-    async fn freeze_for_move(&self, id: MachineId, handover: Uuid) -> Result<(Offer, Arrival), OperationError> {
+    async fn freeze_for_move(&self, guard: &MachineGuard, handover: Uuid) -> Result<(Offer, Arrival), OperationError> {
+        let id = guard.id();
         let (mut spec, from) =
             (spec_of(ForkRequest::of(ForkSource::Machine(id.to_string())))?, self.local.member()?.name().to_string());
-        let freezing = self.local.host().run_mutating(move |service| {
-            service.machines().set_published(id, &[])?;
-            let mut record = service.machines().full_record(&id.to_string(), None)?;
+        let freezing = self.local.change(guard, move |service, guard| {
+            service.machines().set_published(guard, &[])?;
+            let mut record = service.machines().full_record(id)?;
             record.history = Some(history::with_event(&history_in(&record), history::event(EventKind::Move, id, Some(from))));
             spec.settings = MachineSettings::for_move(record.clone(), None)?;
             let offer = service.offer(&spec)?;
@@ -298,7 +299,7 @@ impl Moves {
         volumes.copy_written(&record.terms).await?;
         let unpublished = volumes.begin_arrival(id);
         self.histories.commit_history_definitely(HistoryStep::Advance(handover, Taken)).await?;
-        let transition = self.local.service().begin_arrival(id);
+        let transition = self.local.service().begin_arrival(&guard);
         let starting = async {
             spec.settings.written_volumes = volumes.reopen_written(&record).await?;
             self.forks.reserve_and_start(spec).await
@@ -306,7 +307,7 @@ impl Moves {
         let image = match starting.await {
             Ok(forked) => forked.image.id,
             Err(error) => {
-                self.local.run_unlimited(move |service| service.leave(id)).await?;
+                self.local.change_unlimited(&guard, Service::leave).await?;
                 self.histories.commit_history_definitely(HistoryStep::Advance(handover, Cancelled)).await?;
                 return Err(error);
             }

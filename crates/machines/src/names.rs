@@ -1,4 +1,4 @@
-//! Names of machines (decision 84). A name is a label of its machine, so it is found by asking all nodes and reading the log's
+//! Names of machines (decision 84). A name is stored only with its machine, so it is found by asking all nodes and reading the log's
 //! paused machines.
 //!
 //! ```text
@@ -64,7 +64,7 @@ impl Message for NameRequest {
 }
 
 /// Keeps other forks from taking a name, until it is dropped.
-pub(crate) struct Reservation<'a> {
+pub struct Reservation<'a> {
     names: &'a Names,
     name: FullName,
 }
@@ -102,8 +102,11 @@ impl Names {
             (uses, silent) = self.survey(&name, &member.read().await.unwrap_or_else(|_| member.consensus.stale())).await;
         }
         if uses.live.len() > 1 {
-            let candidates = uses.live.iter().take(8).map(ToString::to_string).collect();
-            return Err(NodeError::Ambiguous { given: given.to_owned(), candidates }.into());
+            let candidates: Vec<String> = uses.live.iter().take(8).map(ToString::to_string).collect();
+            let message = format!("{given} is ambiguous: it could be {}", candidates.join(", "));
+            let remedy =
+                "these machines have the same name, so use one of their IDs; `farfork ls` and `farfork ls --paused` list them";
+            return Err(OperationError::new(ErrorCode::AmbiguousId, message, remedy));
         }
         if let Some(id) = uses.live.first() {
             return Ok(id.to_string());
@@ -118,7 +121,7 @@ impl Names {
     ///
     /// # Errors
     /// Fails if the name is invalid or taken, if a node that is not lost does not respond, or without a quorum.
-    pub(crate) async fn reserve(&self, tenant: &Tenant, text: &str) -> Result<Reservation<'_>, OperationError> {
+    pub async fn reserve(&self, tenant: &Tenant, text: &str) -> Result<Reservation<'_>, OperationError> {
         let name = checked(tenant, text)?;
         let state = self.local.stale_state();
         check_format(&state, WITH_CATALOG, "names of machines")?;
@@ -237,7 +240,7 @@ fn paused_named<'a>(state: &'a State, name: &'a FullName) -> impl Iterator<Item 
     let label = format!("\"{NAME_LABEL}\":\"{}\"", name.name);
     let likely = state.paused.values().filter(move |of| of.image.tenant == name.tenant && of.record.expose().contains(&label));
     let records = likely.filter_map(|paused| record_of(paused).ok());
-    records.filter(|record| record.terms.name().as_deref() == Some(name.name.as_str())).map(|record| record.id)
+    records.filter(|record| record.name.as_ref() == Some(&name.name)).map(|record| record.id)
 }
 
 /// Returns the name that a user has given to the template with this digest.

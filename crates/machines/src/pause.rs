@@ -12,21 +12,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use api::Caller;
 use api::wire::{ClusterEvent, Lifecycle, PausedMachine, ResumeRequest};
+use api::{Caller, ErrorCode};
 use catalog::Scope;
 use control::catalog::{Catalog, NamedImage, names};
-use control::command::Refusal;
 use control::state::{ImageKey, Life, PauseStep, Paused};
 use membership::background::run_to_completion;
 use membership::peers::{MachineRequest, TRANSFER_TIMEOUT};
 use membership::placing::check_format;
-use membership::{ClusterError, LocalNode, Membership, OperationError};
+use membership::{ClusterError, LocalNode, Membership, OperationError, ServiceError};
 use node::lifecycle::Step;
 use node::registry::Machine;
 use node::service::{ForkFrom, ForkSpec};
 use node::settings::{Record, lifetime};
-use node::{MachineSettings, NodeError};
+use node::{MachineGuard, MachineSettings, NodeError, Service};
 use parking_lot::Mutex;
 use storage::bucket::BucketTier;
 use storage::files::{StoredFiles, fetch_image};
@@ -38,7 +37,7 @@ use types::{Digest, MachineId, NodeId, Reason};
 
 use crate::POLL_INTERVAL;
 use crate::checkpoints::Checkpoints;
-use crate::error::HistoryError;
+use crate::error::{HistoryError, check_own};
 use crate::fork::{Forks, check_open};
 use crate::locator::{Found, Locator, runs};
 use crate::names::template_name;
@@ -48,6 +47,8 @@ use crate::names::template_name;
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a node to list the machines that it is resuming.
 const LIST_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for which a request waits for its pause to begin. It ends before the request's own timeout.
+const TURN_TIMEOUT: Duration = TRANSFER_TIMEOUT.saturating_sub(Duration::from_secs(10));
 /// Number of machines that a node pauses concurrently, per two cores. Other machines that are due to be paused keep running until their turn.
 const PAUSE_CONCURRENCY: usize = 4;
 
@@ -116,16 +117,20 @@ impl Pauses {
     /// Pauses a machine of this node.
     ///
     /// # Errors
-    /// Fails if the machine is not found or cannot be saved, or without a quorum. The machine then keeps running.
+    /// Fails if the machine is not found or cannot be saved, or without a quorum. The machine then keeps running, unless the
+    /// code is [`ErrorCode::OutcomeUnknown`].
     pub async fn pause(self: &Arc<Self>, caller: &Caller, given: &str) -> Result<PausedMachine, OperationError> {
         let id = self.local.service().machines().id_of(given, caller.tenant())?;
         let this = Arc::clone(self);
-        let timed_out = ClusterError::from(Refusal::Taken { machine: id, node: self.local.member()?.node() });
-        let pausing = run_to_completion(async move {
-            let (_slot, _guard) = (this.slots.acquire().await, this.local.lock_machine(id).await);
-            this.pause_here(id, PauseFor::User).await
-        });
-        tokio::time::timeout(TRANSFER_TIMEOUT, pausing).await.map_err(|_| timed_out)?
+        let pausing = async move {
+            let turn = async {
+                let slot = this.slots.acquire().await;
+                (slot, this.locator.lock_here(id).await)
+            };
+            let (_slot, guard) = wait_for_turn(id, turn).await?;
+            this.pause_here(&guard?, PauseFor::User).await
+        };
+        wait_for_outcome(id, run_to_completion(pausing)).await
     }
 
     /// Lists the caller's paused machines, oldest first.
@@ -232,10 +237,11 @@ impl Pauses {
             for id in self.local.service().due_to_pause() {
                 let this = Arc::clone(&self);
                 tokio::spawn(async move {
-                    let (_slot, _guard) = (this.slots.acquire().await, this.local.lock_machine(id).await);
+                    let _slot = this.slots.acquire().await;
+                    let guard = this.local.lock_machine(id).await;
                     // The machine's lifetime may have been extended during the wait.
                     let is_due = this.local.service().machines().known(id).is_some_and(|machine| machine.is_due);
-                    if is_due && let Err(error) = this.pause_here(id, PauseFor::User).await {
+                    if is_due && let Err(error) = this.pause_here(&guard, PauseFor::User).await {
                         tracing::warn!(
                             machine = %id,
                             %error,
@@ -248,19 +254,16 @@ impl Pauses {
         }
     }
 
-    /// Pauses a machine whose lock the caller holds.
-    pub(crate) async fn pause_here(&self, id: MachineId, purpose: PauseFor) -> Result<PausedMachine, OperationError> {
+    /// Pauses a machine of this node.
+    pub(crate) async fn pause_here(&self, guard: &MachineGuard, purpose: PauseFor) -> Result<PausedMachine, OperationError> {
+        let id = guard.id();
         let member = self.local.member()?;
         let state = member.read().await?;
         check_format(&state, control::state::format::WITH_PAUSED, "paused machines")?;
         let machine = self.local.service().machines().known(id).ok_or(ClusterError::Paused(id))?;
-        if machine.is_task {
-            return Err(OperationError::Invalid(format!("machine {id} runs a task of a job, and cannot be paused")));
-        }
-        if machine.is_temporary() {
-            return Err(OperationError::Invalid(format!(
-                "machine {id} belongs to a build, a diff or a merge, and cannot be paused"
-            )));
+        if let Err(error) = check_own(&machine, "pause") {
+            // Clients know this refusal by another code than that of a move or a rollback.
+            return Err(OperationError::new(ErrorCode::BadRequest, error.to_string(), error.remedy()));
         }
         let volumes = self.volumes.local_volumes()?;
         if purpose == PauseFor::User {
@@ -270,7 +273,7 @@ impl Pauses {
             volumes.check_handover()?;
             self.local.run_unlimited(move |service| service.machines().sync_volumes(id)).await?;
         }
-        let mut transition = self.local.service().begin(id, Step::Pause)?;
+        let mut transition = self.local.service().begin(guard, Step::Pause)?;
         let mut record = machine.record();
         self.checkpoints.keep_branch_state(id).await;
         self.local.until_settled(machine.image).await?;
@@ -278,8 +281,9 @@ impl Pauses {
         let base = base.map(|digest| ImageKey { tenant: machine.tenant.clone(), digest });
         drop(machine);
         let hold = self.files.executor()?.hold(Scope::Paused(id)).await;
-        let saving = self.local.host().run_mutating(move |service| {
-            let (image, machines) = (service.stop_and_save(id)?, service.machines());
+        let saving = self.local.change(guard, move |service, guard| {
+            let image = service.stop_and_save(guard)?;
+            let machines = service.machines();
             Ok((image, machines.known(id).map(|machine| machines.history_of(&machine))))
         });
         let image;
@@ -316,7 +320,7 @@ impl Pauses {
             return self.local.cancel_with(transition, error.into()).await;
         }
         transition.finish();
-        if self.local.run_unlimited(move |service| service.leave(id)).await? == Some(Reason::Killed) {
+        if self.local.change_unlimited(guard, Service::leave).await? == Some(Reason::Killed) {
             self.paused.commit_step_definitely(id, &image, PauseStep::Remove).await?;
             return Err(NodeError::Ended {
                 id: id.to_string(),
@@ -333,7 +337,7 @@ impl Pauses {
     }
 
     async fn resume_here(&self, id: MachineId, lifetime_ms: Option<u64>) -> Result<Record, OperationError> {
-        let _guard = self.local.lock_machine(id).await;
+        let guard = self.local.lock_machine(id).await;
         if let Some(machine) = self.local.service().machines().known(id) {
             return Ok(machine.record());
         }
@@ -352,7 +356,7 @@ impl Pauses {
         let mut settings = MachineSettings::for_resume(was)?;
         // Just after a repair, the file is not yet marked, and would outlast the resume.
         self.files.adopt_stored(&names::paused(id, &paused.image)).await;
-        let transition = self.local.service().begin_arrival(id);
+        let transition = self.local.service().begin_arrival(&guard);
         self.paused.commit_step(id, &paused.image, PauseStep::Take).await?;
         let forking = async {
             let image = paused.image.clone();
@@ -362,7 +366,7 @@ impl Pauses {
                 .await?;
             let from = ForkFrom::Image(self.paused.load(id, &paused.image).await?.to_string());
             settings.written_volumes = self.volumes.local_volumes()?.reopen_written(&listed).await?;
-            let spec = ForkSpec { from, count: 1, limit_bytes, verify: false, network, tenant, is_task: false, settings };
+            let spec = ForkSpec { from, count: 1, limit_bytes, verify: false, network, tenant, settings };
             self.bucket.resume_in_bucket(id, &paused.image).await?;
             self.forks.reserve_and_start(spec).await
         };
@@ -370,13 +374,13 @@ impl Pauses {
         self.paused.unload(&paused.image).await;
         if let Err(error) = async {
             forked?;
-            self.confirm(id, &paused.image).await?;
+            self.confirm(&guard, &paused.image).await?;
             self.volumes.local_volumes()?.check_locked(&listed).await
         }
         .await
         {
             transition.cancel();
-            self.local.run_unlimited(move |service| service.leave(id)).await?;
+            self.local.change_unlimited(&guard, Service::leave).await?;
             self.paused.release(id, &paused.image).await;
             return Err(error);
         }
@@ -399,12 +403,12 @@ impl Pauses {
     /// Tells the cluster that a resumed machine runs on this node. If that takes long, this node may be declared lost and
     /// another node may resume the same machine. So after [`CONFIRM_TIMEOUT`], the machine is stopped until its resume
     /// finishes.
-    async fn confirm(&self, id: MachineId, image: &ImageKey) -> Result<(), OperationError> {
-        let mut removing = std::pin::pin!(self.paused.commit_step_definitely(id, image, PauseStep::Remove));
+    async fn confirm(&self, guard: &MachineGuard, image: &ImageKey) -> Result<(), OperationError> {
+        let mut removing = std::pin::pin!(self.paused.commit_step_definitely(guard.id(), image, PauseStep::Remove));
         if let Ok(removed) = tokio::time::timeout(CONFIRM_TIMEOUT, &mut removing).await {
             return Ok(removed?);
         }
-        let stopped = self.local.run_unlimited(move |service| service.stop_vcpus(id)).await?;
+        let stopped = self.local.change_unlimited(guard, Service::stop_vcpus).await?;
         removing.await?;
         Ok(stopped?)
     }
@@ -500,6 +504,26 @@ impl Pauses {
     }
 }
 
+/// Waits until a pause may begin. After a timeout, it never does.
+async fn wait_for_turn<T>(id: MachineId, turn: impl Future<Output = T>) -> Result<T, OperationError> {
+    tokio::time::timeout(TURN_TIMEOUT, turn).await.map_err(|_| {
+        let message = format!("machine {id} was not paused: other operations have taken {} s", TURN_TIMEOUT.as_secs());
+        OperationError::new(ErrorCode::Busy, message, "retry when they have finished")
+    })
+}
+
+/// Waits for a pause, which continues after a timeout.
+async fn wait_for_outcome<T>(
+    id: MachineId,
+    pausing: impl Future<Output = Result<T, OperationError>>,
+) -> Result<T, OperationError> {
+    tokio::time::timeout(TRANSFER_TIMEOUT, pausing).await.map_err(|_| {
+        let message = format!("machine {id} is still being paused after {} s", TRANSFER_TIMEOUT.as_secs());
+        let remedy = "the pause continues; `farfork ls --paused` lists the machine once it has succeeded";
+        OperationError::new(ErrorCode::OutcomeUnknown, message, remedy)
+    })?
+}
+
 /// Refuses a machine from a backup that its earlier cluster may still resume.
 fn check_not_held(record: &Record) -> Result<(), OperationError> {
     if !record.is_held {
@@ -507,15 +531,15 @@ fn check_not_held(record: &Record) -> Result<(), OperationError> {
     }
     let message = format!("machine {} was restored from a backup, and its earlier cluster may still resume it", record.id);
     let remedy = "stop that cluster for good, then run `farfork restore SOURCE --take-over`";
-    Err(OperationError::new(api::ErrorCode::Refused, message, remedy))
+    Err(OperationError::new(ErrorCode::Refused, message, remedy))
 }
 
 fn view(local: &LocalNode, record: Record, lifecycle: Lifecycle, copies: Vec<NodeId>) -> PausedMachine {
     let origin_digest = record.history.as_ref().and_then(node::view::origin_digest);
-    let Record { id, tenant, terms, created_unix_ms, is_held, .. } = record;
+    let Record { id, name, tenant, terms, created_unix_ms, is_held, .. } = record;
     PausedMachine {
         id,
-        name: terms.name(),
+        name: name.as_ref().map(ToString::to_string),
         template: terms.template().or_else(|| template_name(local, tenant.as_str(), origin_digest.as_deref())),
         tenant: tenant.to_string(),
         lifecycle: Some(lifecycle),
@@ -533,7 +557,7 @@ fn event(kind: &str, lifecycle: Lifecycle, record: &Record) -> ClusterEvent {
         machine: Some(record.id),
         lifecycle: Some(lifecycle),
         parent: record.parent,
-        name: record.terms.name(),
+        name: record.name.as_ref().map(ToString::to_string),
         labels,
         ..ClusterEvent::new(kind, Some(&record.tenant))
     }

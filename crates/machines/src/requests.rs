@@ -49,18 +49,18 @@ impl HistoryRequests {
         run_to_completion(async move {
             match request {
                 HistoryRequest::Describe(given, tenant) => {
-                    let reading =
-                        this.local.host().run_read_only(move |service| service.machines().full_record(&given, tenant.as_ref()));
+                    let id = this.local.service().machines().id_of(&given, tenant.as_ref())?;
+                    let reading = this.local.host().run_read_only(move |service| service.machines().full_record(id));
                     Ok(Some(reading.await?))
                 }
                 HistoryRequest::Inspect(tenant, state) => this.inspector.inspect_state_here(tenant, state).await,
                 HistoryRequest::InspectMachine(id) => this.inspector.inspect_machine_here(id).await.map(Some),
                 HistoryRequest::AddEvent(event, effects) => {
-                    Ok(this.local.service().machines().add_event(event, &effects).map(|()| None)?)
+                    this.merges.record_merge_here(event, &effects, None).await.map(|()| None)
                 }
                 HistoryRequest::Mark(id) => this.merges.mark_here(id).await.map(Some),
                 HistoryRequest::AddMerge(event, effects, merged) => {
-                    Ok(this.local.service().machines().add_merge(event, &effects, *merged).map(|()| None)?)
+                    this.merges.record_merge_here(event, &effects, Some(*merged)).await.map(|()| None)
                 }
                 HistoryRequest::SaveMergeState(id, state, pair) => {
                     this.merges.save_merge_state_here(id, state, pair).await.map(|()| None)

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::Caller;
-use api::wire::{Effect, Event, EventKind, ForkRequest, ForkSource, History, MachineAnswer, RolledBack, Terms};
+use api::wire::{Effect, Event, EventKind, ForkRequest, ForkSource, History, MachineAnswer, RolledBack, Terms, VolumeMount};
 use control::State;
 use control::catalog::names;
 use control::place::Loads;
@@ -32,7 +32,7 @@ use membership::{ClusterError, LocalNode, Membership, OperationError, labels};
 use node::lifecycle::Step;
 use node::registry::Machine;
 use node::settings::Record;
-use node::{NodeError, ShortId, history};
+use node::{MachineGuard, NodeError, Service, ShortId, history};
 use storage::images::Images;
 use tokio::time::Instant;
 use types::{MachineId, NodeId};
@@ -41,18 +41,13 @@ use uuid::Uuid;
 use crate::POLL_INTERVAL;
 use crate::checkpoints::{Checkpoints, Saved, checkpoints_of, find_checkpoint, record_in};
 use crate::claims::claims_of;
-use crate::error::HistoryError;
+use crate::error::{HistoryError, check_own};
 use crate::fork::{Forks, spec_of};
 use crate::history::{Histories, HistoryRequest, history_in};
 use crate::inventory::Machines;
 use crate::locator::Locator;
+use crate::moves::Moves;
 use crate::names::Reservation;
-
-/// Checks that a machine is neither the task of a job nor temporary.
-pub(crate) fn check_own(machine: &Machine, action: &'static str) -> Result<(), HistoryError> {
-    let unfit = HistoryError::Unfit { action, id: machine.forked.id, why: "it belongs to a job, a build, a diff or a merge" };
-    if machine.is_task || machine.is_temporary() { Err(unfit) } else { Ok(()) }
-}
 
 /// Checks that a checkpoint is of the lineage of the machine that has this history.
 pub(crate) fn check_lineage(id: MachineId, history: &History, saved: &Saved) -> Result<(), HistoryError> {
@@ -131,11 +126,13 @@ pub struct Rollbacks {
     checkpoints: Arc<Checkpoints>,
     forks: Arc<Forks>,
     machines: Arc<Machines>,
+    moves: Arc<Moves>,
 }
 
 impl Rollbacks {
     /// Creates the service.
     #[must_use]
+    #[expect(clippy::too_many_arguments, reason = "one for each service that this one calls")]
     pub fn new(
         local: &Arc<LocalNode>,
         images: &Arc<Images>,
@@ -144,6 +141,7 @@ impl Rollbacks {
         checkpoints: &Arc<Checkpoints>,
         forks: &Arc<Forks>,
         machines: &Arc<Machines>,
+        moves: &Arc<Moves>,
     ) -> Arc<Self> {
         Arc::new(Self {
             local: local.clone(),
@@ -153,6 +151,7 @@ impl Rollbacks {
             checkpoints: checkpoints.clone(),
             forks: forks.clone(),
             machines: machines.clone(),
+            moves: moves.clone(),
         })
     }
 
@@ -174,7 +173,7 @@ impl Rollbacks {
         let this = Arc::clone(self);
         let caller = caller.clone();
         run_to_completion(async move {
-            let _guard = this.local.lock_machine(id).await;
+            let guard = this.locator.lock_here(id).await?;
             let (machine, state) = (this.local.machine(id)?, this.local.member()?.read().await?);
             check_own(&machine, "roll back")?;
             if machine.writes_to_volume() {
@@ -189,9 +188,9 @@ impl Rollbacks {
                 true => None,
                 false => this.reserve_name(&machine.record()).await?,
             };
-            let transition = this.local.service().begin(id, Step::Replace)?;
+            let transition = this.local.service().begin(&guard, Step::Replace)?;
             this.checkpoints.keep_branch_state(id).await;
-            let effects = match this.replace_with_checkpoint(machine, &saved).await {
+            let effects = match this.replace_with_checkpoint(&guard, machine, &saved).await {
                 Ok(effects) => effects,
                 Err(error) => return this.local.cancel_with(transition, error).await,
             };
@@ -203,24 +202,29 @@ impl Rollbacks {
 
     /// Reserves the name of a machine that is about to run again. Another machine may have taken it since its end.
     async fn reserve_name(&self, record: &Record) -> Result<Option<Reservation<'_>>, OperationError> {
-        let Some(name) = record.terms.name() else { return Ok(None) };
-        self.locator.names().reserve(&record.tenant, &name).await.map(Some)
+        let Some(name) = &record.name else { return Ok(None) };
+        self.locator.names().reserve(&record.tenant, name.as_str()).await.map(Some)
     }
 
     /// Replaces a machine with a child of a checkpoint. Returns the machine's effects since the checkpoint.
-    async fn replace_with_checkpoint(&self, machine: Machine, saved: &Saved) -> Result<Vec<Effect>, OperationError> {
+    async fn replace_with_checkpoint(
+        &self,
+        guard: &MachineGuard,
+        machine: Machine,
+        saved: &Saved,
+    ) -> Result<Vec<Effect>, OperationError> {
         let id = machine.forked.id;
         if machine.is_live() {
             // The two states never run at the same time.
-            self.local.host().run_mutating(move |service| service.stop_vcpus(id)).await?;
+            self.local.change(guard, Service::stop_vcpus).await?;
         }
         let successor = self.fork_checkpoint(&machine.record(), saved, machine.is_live()).await?;
         let past = history_after(id, saved, &[]);
-        let replacing = self.local.run_unlimited(move |service| {
+        let replacing = self.local.change_unlimited(guard, move |service, guard| {
             let current = service.machines().history_of(&machine).effects;
             let effects = history::difference(&current, &past.effects);
             let history = History { effects: history::union(&current, &past.effects), ..past };
-            service.take_over(&machine, successor, history).map(|()| effects).inspect_err(|_| _ = service.leave(successor))
+            service.take_over(guard, &machine, successor, history).map(|()| effects)
         });
         Ok(replacing.await??)
     }
@@ -237,70 +241,105 @@ impl Rollbacks {
     /// # Errors
     /// Fails if either machine is not found, or the child is not running or cannot move. Both are then unchanged.
     pub async fn adopt(self: &Arc<Self>, caller: &Caller, given: &str, child: &str) -> Result<MachineAnswer, OperationError> {
-        let id = self.local.service().machines().id_of(given, caller.tenant())?;
+        let id = self.locator.machine_of(caller, given)?;
+        let (child, node) = self.histories.find_with_history(caller, child).await?;
+
         let this = Arc::clone(self);
-        let ((record, node), parent) = (self.histories.find_with_history(caller, child).await?, self.local.machine(id)?);
-        let child = record.id;
-        check_own(&parent, "replace")?;
-        if child == id || history_in(&record).root != parent.history.root {
-            return Err(HistoryError::Unfit {
-                action: "adopt",
-                id: child,
-                why: "it must be another machine of the same lineage",
-            }
-            .into());
-        }
-        run_to_completion(async move {
-            if node != this.local.id() {
-                this.histories.send_history_request(node, &HistoryRequest::Move(child, this.local.id())).await?;
-            }
-            let _guards = (this.local.lock_machine(id.min(child)).await, this.local.lock_machine(id.max(child)).await);
-            this.adopt_here(id, child).await
-        })
-        .await?;
-        self.machines.show_machine(caller, id.to_string()).await
+        run_to_completion(async move { this.adopt_from(id, &child, node).await }).await
     }
 
-    async fn adopt_here(&self, id: MachineId, child: MachineId) -> Result<(), OperationError> {
-        let (parent, successor) = (self.local.machine(id)?, self.local.machine(child)?);
-        check_own(&successor, "adopt")?;
-        // A volume's lock names its writer by ID.
-        if let Some(writer) = [&parent, &successor].into_iter().find(|machine| machine.writes_to_volume() && machine.is_live())
+    /// Adopts a child that runs on `node`.
+    async fn adopt_from(&self, id: MachineId, child: &Record, node: NodeId) -> Result<MachineAnswer, OperationError> {
+        // A move closes the child's connections, so every check comes before it.
+        let guard = self.locator.lock_here(id).await?;
+        let name = self.admit_adoption(&guard, child, None).await?;
+
+        // The move locks the child, and machines are locked in the order of their IDs. A parent usually has the lower one.
+        let guard = (id < child.id).then_some(guard);
+        let is_remote = node != self.local.id();
+        if is_remote {
+            self.histories.send_history_request(node, &HistoryRequest::Move(child.id, self.local.id())).await?;
+        }
+
+        let adopted = self.adopt_here(id, guard, child, name).await;
+        if adopted.is_err()
+            && is_remote
+            && let Err(error) = Box::pin(self.moves.move_with_volumes(child.id, node, None)).await
         {
-            return Err(
-                HistoryError::Unfit { action: "adopt or replace", id: writer.forked.id, why: "it writes to a volume" }.into()
-            );
+            tracing::warn!(machine = %child.id, %error, "cannot move a child back after a failed adoption");
         }
-        let is_name_held = parent.is_live() || parent.terms.name() == successor.terms.name();
-        let _name = if is_name_held { None } else { self.reserve_name(&parent.record()).await? };
-        let transition = self.local.service().begin(id, Step::Replace)?;
-        // The child's ID is gone after a success, so its transition needs no finish.
-        let of_child = self.local.service().begin(child, Step::Replace)?;
-        match self.replace_with_child(parent, successor).await {
-            Ok(()) => transition.finish(),
-            Err(error) => return self.local.cancel_with(of_child, error).await,
-        }
-        Ok(())
+        adopted
     }
 
-    async fn replace_with_child(&self, parent: Machine, successor: Machine) -> Result<(), OperationError> {
-        let id = parent.forked.id;
-        let child = successor.forked.id;
+    /// Checks that a machine may adopt a child. Reserves its name if that is necessary, unless `reserved` has it already.
+    async fn admit_adoption<'a>(
+        &'a self,
+        guard: &MachineGuard,
+        child: &Record,
+        reserved: Option<Reservation<'a>>,
+    ) -> Result<Option<Reservation<'a>>, OperationError> {
+        let parent = self.local.machine(guard.id())?;
+        check_adoption(&parent, child)?;
+
+        let is_name_held = reserved.is_some() || parent.is_live() || parent.name == child.name;
+        if is_name_held { Ok(reserved) } else { self.reserve_name(&parent.record()).await }
+    }
+
+    /// Adopts a child of this node. `guard` is the parent's, if that is locked before the child.
+    async fn adopt_here<'a>(
+        &'a self,
+        id: MachineId,
+        guard: Option<MachineGuard>,
+        child: &Record,
+        name: Option<Reservation<'a>>,
+    ) -> Result<MachineAnswer, OperationError> {
+        let child_guard = self.locator.lock_here(child.id).await?;
+        let guard = match guard {
+            Some(guard) => guard,
+            None => self.locator.lock_here(id).await?,
+        };
+        check_own(&self.local.machine(child.id)?, "adopt")?;
+
+        // The parent may have ended during the move.
+        let _name = self.admit_adoption(&guard, child, name).await?;
+
+        let transition = self.local.service().begin(&guard, Step::Replace)?;
+        // The child's ID is gone after a success, so its transition needs no finish.
+        let child_transition = self.local.service().begin(&child_guard, Step::Replace)?;
+        match self.replace_with_child(&guard, &child_guard).await {
+            Ok(()) => transition.finish(),
+            Err(error) => return self.local.cancel_with(child_transition, error).await,
+        }
+        self.machines.describe(id).await
+    }
+
+    async fn replace_with_child(&self, guard: &MachineGuard, child_guard: &MachineGuard) -> Result<(), OperationError> {
+        let id = guard.id();
+        let child = child_guard.id();
+        let parent = self.local.machine(id)?;
+        let successor = self.local.machine(child)?;
+
         self.checkpoints.keep_branch_state(id).await;
         let event = history::event(EventKind::Adopt, id, Some(child.to_string()));
         if restrictions(&parent) == restrictions(&successor) {
-            return Ok(self.local.host().run_mutating(move |service| service.adopt(&parent, &successor, None, event)).await?);
+            return Ok(self
+                .local
+                .change(guard, move |service, guard| service.adopt(guard, &parent, &successor, None, event))
+                .await?);
         }
         // A branch of the child gets the parent's restrictions. Lowering the child's own memory limit could kill it.
         self.checkpoints.keep_branch_state(child).await;
-        self.local.host().run_mutating(move |service| service.stop_vcpus(child)).await?;
+        self.local.change(child_guard, Service::stop_vcpus).await?;
         let request = replacement_of(&parent.record(), ForkSource::Machine(child.to_string()));
         let forked = self.forks.reserve_and_start(spec_of(ForkRequest { is_replacement: true, ..request })?).await?;
         if let Err(error) = self.images.release_image(forked.image.id).await {
             tracing::debug!(%error, "cannot release the image of an adoption");
         }
         let copy = forked.children.first().ok_or(NodeError::Panicked)?.id;
-        Ok(self.local.run_unlimited(move |service| service.adopt(&parent, &successor, Some(copy), event)).await??)
+        Ok(self
+            .local
+            .change_unlimited(guard, move |service, guard| service.adopt(guard, &parent, &successor, Some(copy), event))
+            .await??)
     }
 
     /// Rolls back a machine that was not found, on any node with room.
@@ -348,17 +387,16 @@ impl Rollbacks {
     async fn offer_and_restore(&self, id: MachineId, checkpoint: Uuid, offer: Uuid) -> Result<(), OperationError> {
         self.histories.commit_history(HistoryStep::Offer { id: offer, machine: id, to: self.local.id() }).await?;
         self.wait_for_later_offers(id, offer).await?;
-        let _guard = self.local.lock_machine(id).await;
-        self.check_gone(id, offer).await?;
+        let guard = self.local.lock_machine(id).await;
+        self.check_gone(&guard, offer).await?;
         let state = self.local.member()?.read().await?;
         let Restore { record, newest, target } = Restore::of(&state, &self.local.caller(), id, Some(&checkpoint.to_string()))?;
         let _name = self.reserve_name(&record).await?;
         let successor = self.fork_checkpoint(&record, &target, false).await?;
         let history = history_after(id, &target, &newest.history.effects);
-        let transition = self.local.service().begin_arrival(id);
-        let restoring = self.local.run_unlimited(move |service| {
-            service.restore(&record, successor, history).inspect_err(|_| _ = service.leave(successor))
-        });
+        let transition = self.local.service().begin_arrival(&guard);
+        let restoring =
+            self.local.change_unlimited(&guard, move |service, guard| service.restore(guard, &record, successor, history));
         restoring.await??;
         transition.finish();
         tracing::info!(machine = %id, %checkpoint, "restored");
@@ -380,8 +418,9 @@ impl Rollbacks {
         }
     }
 
-    /// Checks that no member has a machine, and that it is not paused. The caller holds the machine's lock.
-    async fn check_gone(&self, id: MachineId, offer: Uuid) -> Result<(), OperationError> {
+    /// Checks that no member has a machine, and that it is not paused.
+    async fn check_gone(&self, guard: &MachineGuard, offer: Uuid) -> Result<(), OperationError> {
+        let id = guard.id();
         let member = self.local.member()?;
         let before = member.read().await?;
         check_upgraded(&before)?;
@@ -412,6 +451,28 @@ impl Rollbacks {
         }
         Ok(())
     }
+}
+
+/// Checks that a child may take over the ID of `parent`.
+fn check_adoption(parent: &Machine, child: &Record) -> Result<(), HistoryError> {
+    check_own(parent, "replace")?;
+    if child.id == parent.forked.id || history_in(child).root != parent.history.root {
+        return Err(HistoryError::Unfit {
+            action: "adopt",
+            id: child.id,
+            why: "it must be another machine of the same lineage",
+        });
+    }
+
+    // A volume's lock names its writer by ID.
+    let writer = if parent.is_live() && parent.writes_to_volume() {
+        parent.forked.id
+    } else if child.terms.volumes.iter().any(VolumeMount::is_persistent) {
+        child.id
+    } else {
+        return Ok(());
+    };
+    Err(HistoryError::Unfit { action: "adopt or replace", id: writer, why: "it writes to a volume" })
 }
 
 /// Returns the error for a machine whose history has no checkpoint. An adoption replaces the history, so the machine's ID may

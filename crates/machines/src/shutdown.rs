@@ -144,13 +144,13 @@ impl Shutdown {
 
     async fn move_or_pause(&self, id: MachineId, copy_deadline: Instant) -> Result<(), OperationError> {
         let Err(why) = self.moves.move_anywhere(id, Some(copy_deadline)).await else { return Ok(()) };
-        let _guard = self.local.lock_machine(id).await;
+        let guard = self.local.lock_machine(id).await;
         // A drain or a user may have moved, paused or killed it meanwhile.
         if !self.local.service().machines().known(id).as_ref().is_some_and(is_preserved) {
             return Ok(());
         }
         tracing::info!(machine = %id, %why, "pausing a machine that cannot move");
-        self.pauses.pause_here(id, PauseFor::Shutdown).await.map(drop)
+        self.pauses.pause_here(&guard, PauseFor::Shutdown).await.map(drop)
     }
 
     /// Resumes the machines that the last shutdown has paused. Retries until each has been resumed or killed, since the node may
@@ -199,7 +199,7 @@ fn mib(bytes: u64) -> u32 {
 
 /// Tasks and temporary machines are left out: the cluster runs tasks again, and clients repeat builds.
 fn is_preserved(machine: &Machine) -> bool {
-    machine.is_live() && !machine.is_task && !machine.is_temporary()
+    machine.is_live() && machine.purpose.is_user()
 }
 
 async fn wait_for_quorum(member: &Membership) -> Result<(), ClusterError> {

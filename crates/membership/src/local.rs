@@ -1,7 +1,6 @@
 //! This node, as all services see it.
 
-use std::collections::HashMap;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use api::Caller;
@@ -9,9 +8,7 @@ use control::State;
 use node::events::EventLog;
 use node::registry::Machine;
 use node::service::Transition;
-use node::{Host, NodeError, Service};
-use parking_lot::Mutex;
-use tokio::sync::OwnedMutexGuard;
+use node::{Host, MachineGuard, NodeError, Service};
 use tokio::time::Instant;
 use types::{ImageId, MachineId, NodeId};
 
@@ -26,7 +23,6 @@ pub struct LocalNode {
     version: &'static str,
     host: Arc<Host>,
     member: OnceLock<Arc<Membership>>,
-    locks: Mutex<HashMap<MachineId, Weak<tokio::sync::Mutex<()>>>>,
 }
 
 impl LocalNode {
@@ -39,7 +35,7 @@ impl LocalNode {
     /// Creates a node that is in no cluster yet.
     #[must_use]
     pub fn new(id: NodeId, version: &'static str, host: Arc<Host>) -> Self {
-        Self { id, version, host, member: OnceLock::new(), locks: Mutex::default() }
+        Self { id, version, host, member: OnceLock::new() }
     }
 
     /// Returns the ID of this node.
@@ -99,16 +95,29 @@ impl LocalNode {
         self.service().machines().known(id).ok_or_else(|| NodeError::UnknownMachine { id: id.to_string() })
     }
 
-    /// Locks a machine against other operations on this node. A [`Transition`] must end before its lock is released.
-    pub async fn lock_machine(&self, id: MachineId) -> OwnedMutexGuard<()> {
-        let lock = {
-            let mut locks = self.locks.lock();
-            locks.retain(|_, lock| lock.strong_count() > 0);
-            let lock = locks.get(&id).and_then(Weak::upgrade).unwrap_or_default();
-            locks.insert(id, Arc::downgrade(&lock));
-            lock
-        };
-        lock.lock_owned().await
+    /// Locks a machine against other operations on this node. Several machines are locked in the order of their IDs.
+    pub async fn lock_machine(&self, id: MachineId) -> MachineGuard {
+        self.service().machines().guard(id).await
+    }
+
+    /// Queues a call that changes a machine. The machine stays locked until the call returns, even if its caller is cancelled.
+    pub async fn change<T: Send + 'static>(
+        &self,
+        guard: &MachineGuard,
+        call: impl FnOnce(&Service, &MachineGuard) -> Result<T, NodeError> + Send + 'static,
+    ) -> Result<T, NodeError> {
+        let guard = guard.clone();
+        self.host.run_mutating(move |service| call(service, &guard)).await
+    }
+
+    /// Like [`Self::change`], but bypasses the limit on queued calls. Fails only if the node is stopping.
+    pub async fn change_unlimited<T: Send + 'static>(
+        &self,
+        guard: &MachineGuard,
+        call: impl FnOnce(&Service, &MachineGuard) -> T + Send + 'static,
+    ) -> Result<T, NodeError> {
+        let guard = guard.clone();
+        self.run_unlimited(move |service| call(service, &guard)).await
     }
 
     /// Runs `work` on the engine, bypassing the limit on queued calls. Fails only if the node is stopping.

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use api::caller::CALLER;
 use api::wire::{
-    ErrorAnswer, ErrorBody, ForkAnswer, ForkRequest, ImagesAnswer, JobHere, KillAnswer, KillRequest, MachineAnswer,
-    MachinesAnswer, MachinesQuery, NodeFactsAnswer, PushAnswer, PushRequest, RemovedAnswer, Template, TemplateContent,
-    TemplatesAnswer, UsageAnswer, UsageQuery,
+    ErrorAnswer, ErrorBody, ForkAnswer, ForkRequest, ImagesAnswer, JobHere, KillAnswer, KillRequest, LifetimeRequest,
+    MachineAnswer, MachinesAnswer, MachinesQuery, NodeFactsAnswer, PushAnswer, PushRequest, RemovedAnswer, Template,
+    TemplateContent, TemplatesAnswer, UsageAnswer, UsageQuery,
 };
 use api::{Caller, ErrorCode, segment};
 use bytes::Bytes;
@@ -214,6 +214,12 @@ pub fn kill(request: &KillRequest) -> Call<KillAnswer> {
 #[must_use]
 pub fn kill_one(id: MachineId) -> Call<()> {
     Call { method: Method::DELETE, ..machine(&id.to_string()) }.ignoring_response()
+}
+
+/// Sets the remaining lifetime of a machine of the receiver.
+#[must_use]
+pub fn set_lifetime(id: MachineId, lifetime_ms: Option<u64>) -> Call<MachineAnswer> {
+    Call::post(format!("/v1/machines/{id}/lifetime"), &LifetimeRequest { lifetime_ms })
 }
 
 /// Lists the receiver's images.

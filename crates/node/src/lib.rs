@@ -57,6 +57,7 @@ pub use engine::Engine;
 pub use error::NodeError;
 pub use host::Host;
 pub use network::{Network, NetworkSettings};
+pub use registry::MachineGuard;
 pub use service::Service;
 pub use settings::MachineSettings;
 pub use storage::StorageSettings;

@@ -11,6 +11,7 @@
 
 mod accounts;
 mod entries;
+mod guard;
 mod lifetimes;
 mod rename;
 mod steps;
@@ -29,9 +30,11 @@ use super::error::NodeError;
 use super::events::EventLog;
 use super::guest::identity::Readiness;
 use super::lifecycle::{Step, transition};
+use super::published::Published;
 pub use accounts::{Metered, Totals, visible_labels};
 use api::ShortId;
-pub use entries::{BUILD_LABEL, Exit, Image, Machine, Origin, VOLUME_HELPER_LABEL};
+pub use entries::{Exit, Image, Machine, Origin};
+pub use guard::MachineGuard;
 
 /// Maximum number of ended machines that are remembered.
 pub const ENDED_MAX: usize = 10_000;
@@ -40,6 +43,7 @@ pub const ENDED_MAX: usize = 10_000;
 #[derive(Debug, Default)]
 pub struct Registry {
     inner: Mutex<Inner>,
+    locks: guard::Locks,
     events: EventLog,
 }
 
@@ -76,6 +80,11 @@ pub struct Counts {
 }
 
 impl Registry {
+    /// Waits until no other operation may change a machine.
+    pub async fn guard(&self, id: MachineId) -> MachineGuard {
+        self.locks.acquire(id).await
+    }
+
     /// Marks machines as about to be forked.
     pub fn starting(&self, ids: &[MachineId]) {
         self.lock().starting.extend(ids.iter().map(|id| (*id, None)));
@@ -92,7 +101,7 @@ impl Registry {
     pub fn started(&self, machine: Machine) -> Option<Ended> {
         let mut inner = self.lock();
         let id = machine.forked.id;
-        if machine.is_task {
+        if machine.purpose.is_task() {
             inner.tasks += 1;
         } else {
             inner.claimed_bytes += machine.claim_bytes;
@@ -121,11 +130,10 @@ impl Registry {
     /// Claims a running machine, which gives the caller the exclusive right and the duty to kill or reap it.
     ///
     /// # Errors
-    /// [`NodeError`] if the ID is unknown or ambiguous, or the machine has ended or is already claimed.
-    pub fn claim(&self, given: &str) -> Result<MachineId, NodeError> {
-        let mut inner = self.lock();
-        let id = inner.machine_id(given)?;
-        inner.claim(id).ok_or_else(|| inner.ended_error(id))
+    /// [`NodeError`] if the machine is unknown, has ended or is already claimed.
+    pub fn claim(&self, id: MachineId) -> Result<MachineId, NodeError> {
+        self.lock().live(id)?.is_claimed = true;
+        Ok(id)
     }
 
     /// Like [`Registry::claim`], for all running machines, optionally only those of one tenant.
@@ -163,7 +171,7 @@ impl Registry {
         machine.is_claimed = false;
         machine.exit = Some(Exit { ended, at: identity::clock::wall(), console, console_dropped_bytes });
         machine.published = Arc::default();
-        let (claim_bytes, vcpus, is_task) = (machine.claim_bytes, machine.class.vcpu_count(), machine.is_task);
+        let (claim_bytes, vcpus, is_task) = (machine.claim_bytes, machine.class.vcpu_count(), machine.purpose.is_task());
         inner.running -= 1;
         if is_task {
             inner.tasks -= 1;
@@ -184,6 +192,12 @@ impl Registry {
         if let Some(machine) = self.lock().machines.get_mut(&id) {
             machine.readiness = Some(Arc::new(readiness));
         }
+    }
+
+    /// Records the ports that a machine's fork has published.
+    pub(crate) fn published(&self, id: MachineId, published: Arc<[Published]>) -> Result<(), NodeError> {
+        self.lock().live(id)?.published = published;
+        Ok(())
     }
 
     /// Records the job task that a machine runs, and reports its start.
@@ -209,24 +223,20 @@ impl Registry {
         self.lock().machine_of(given, tenant)
     }
 
-    /// Returns a machine by its ID or ID suffix.
+    /// Returns a running or ended machine.
     ///
     /// # Errors
-    /// [`NodeError`] if the ID is unknown or ambiguous.
-    pub fn machine(&self, given: &str) -> Result<Machine, NodeError> {
-        let inner = self.lock();
-        let id = inner.machine_id(given)?;
-        Ok(inner.machines[&id].clone())
+    /// [`NodeError`] if the machine is unknown.
+    pub fn machine(&self, id: MachineId) -> Result<Machine, NodeError> {
+        self.lock().machines.get(&id).cloned().ok_or_else(|| unknown(id))
     }
 
-    /// Resolves the ID or ID suffix of a running machine.
+    /// Returns a running machine.
     ///
     /// # Errors
-    /// [`NodeError`] if the ID is unknown or ambiguous, or the machine has ended.
-    pub fn running_machine(&self, given: &str) -> Result<MachineId, NodeError> {
-        let inner = self.lock();
-        let id = inner.machine_id(given)?;
-        if inner.machines[&id].is_live() { Ok(id) } else { Err(inner.ended_error(id)) }
+    /// [`NodeError`] if the machine is unknown or has ended.
+    pub fn running_machine(&self, id: MachineId) -> Result<Machine, NodeError> {
+        self.lock().live(id).cloned()
     }
 
     /// Returns all machines, oldest first.
@@ -238,10 +248,7 @@ impl Registry {
     /// Returns the running and ended machines that have a name.
     #[must_use]
     pub fn named(&self, name: &FullName) -> Vec<Machine> {
-        let has_name = |machine: &&Machine| {
-            machine.terms.labels.get(api::rules::NAME_LABEL).is_some_and(|its| its == name.name.as_str())
-                && machine.tenant == name.tenant
-        };
+        let has_name = |machine: &&Machine| machine.name.as_ref() == Some(&name.name) && machine.tenant == name.tenant;
         self.lock().machines.values().filter(has_name).cloned().collect()
     }
 
@@ -327,12 +334,12 @@ impl Registry {
         ((inner.running - inner.tasks) as u64, inner.vcpus, inner.claimed_bytes)
     }
 
-    /// Returns each running machine's ID, [`Machine::claim_bytes`] and [`Machine::is_task`].
+    /// Returns each running machine's ID, [`Machine::claim_bytes`] and whether it runs a task.
     #[must_use]
     pub fn claims(&self) -> Vec<(MachineId, u64, bool)> {
         let inner = self.lock();
         let running = inner.machines.values().filter(|machine| machine.is_live());
-        running.map(|machine| (machine.forked.id, machine.claim_bytes, machine.is_task)).collect()
+        running.map(|machine| (machine.forked.id, machine.claim_bytes, machine.purpose.is_task())).collect()
     }
 
     /// Returns the number of running machines per image, omitting images without any.
@@ -359,8 +366,11 @@ impl Registry {
 }
 
 impl Inner {
-    fn machine_id(&self, given: &str) -> Result<MachineId, NodeError> {
-        self.machine_of(given, None)
+    fn live(&mut self, id: MachineId) -> Result<&mut Machine, NodeError> {
+        if self.machines.get(&id).is_some_and(|machine| !machine.is_live()) {
+            return Err(self.ended_error(id));
+        }
+        self.machines.get_mut(&id).ok_or_else(|| unknown(id))
     }
 
     fn machine_of(&self, given: &str, tenant: Option<&Tenant>) -> Result<MachineId, NodeError> {
@@ -399,6 +409,10 @@ impl Inner {
         };
         NodeError::Ended { id: id.to_string(), reason, detail }
     }
+}
+
+fn unknown(id: MachineId) -> NodeError {
+    NodeError::UnknownMachine { id: id.to_string() }
 }
 
 /// Resolves `given` to a key of `map` that is visible to the caller. A full ID is looked up; a suffix needs a scan.

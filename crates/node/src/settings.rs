@@ -5,10 +5,11 @@ use std::path::{Component, Path};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::wire::{Egress, ForkPurpose, History, Lifecycle, RateLimits, Terms, VolumeMount};
-use serde::{Deserialize, Serialize};
+use api::rules::NAME_LABEL;
+use api::wire::{Egress, History, Inheritance, Lifecycle, Purpose, RateLimits, Terms, VolumeMount};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use types::volume::{MOUNTS_MAX, PATH_BYTES_MAX};
-use types::{Digest, FullName, MachineId, Secret, Tenant};
+use types::{Digest, FullName, MachineId, Name, Secret, Tenant};
 use vm::disk::Volume;
 
 use super::error::NodeError;
@@ -19,8 +20,8 @@ use super::published::Ports;
 /// Maximum number of labels per machine, and their maximum total size.
 const LABELS_MAX: usize = 64;
 const LABEL_BYTES_MAX: usize = 16 << 10;
-/// Maximum size of the labels that hold a machine's name and template, which do not count towards those limits.
-const RESERVED_LABEL_BYTES_MAX: usize = 1 << 10;
+/// Maximum size of the label that holds a machine's template, which does not count towards those limits.
+const TEMPLATE_LABEL_BYTES_MAX: usize = 1 << 10;
 /// Maximum number of published ports per machine.
 const PUBLISHED_MAX: usize = 16;
 const FORKABLE_MODES: &str = "mount it read-only (NAME:/PATH:ro), or with private changes (NAME:/PATH:cow)";
@@ -42,17 +43,25 @@ pub struct MachineSettings {
     pub(crate) id: Option<MachineId>,
     /// The paused machine that this fork resumes, if any.
     pub(crate) was: Option<Arc<Record>>,
-    /// Set by the cluster for a branch from another node, or an inspection.
-    pub purpose: Option<ForkPurpose>,
+    /// The name of the only child.
+    pub name: Option<Name>,
+    /// The reason why the children are started.
+    pub purpose: Purpose,
+    /// The history of the children, if they are branches of a checkpoint or of a machine on another node.
+    pub inheritance: Option<Arc<Inheritance>>,
     /// Whether the child replaces a machine, in a rollback or a move.
     pub is_replacement: bool,
 }
 
 /// The metadata that a machine keeps across a pause. The cluster stores it as JSON, so new fields need defaults.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct Record {
     /// The machine's ID.
     pub id: MachineId,
+    /// The machine's name. In JSON it is a label, which all versions keep (decision 84).
+    #[serde(skip)]
+    pub name: Option<Name>,
     /// The owning tenant.
     pub tenant: Tenant,
     /// The machine that this machine was branched from.
@@ -92,6 +101,30 @@ pub struct Record {
     pub written_versions: BTreeMap<String, Digest>,
 }
 
+// With `remote = "Self"`, the derived code is in inherent functions, which these two implementations call.
+impl Serialize for Record {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut encoded = self.clone();
+        if let Some(name) = &self.name {
+            encoded.terms.labels.insert(NAME_LABEL.to_owned(), name.to_string());
+        }
+        Self::serialize(&encoded, serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Record {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut record = Self::deserialize(deserializer)?;
+
+        // Before machines had names, the label could have any value. One that is no valid name stays a label.
+        record.name = record.terms.labels.get(NAME_LABEL).and_then(|text| Name::parse(text).ok());
+        if record.name.is_some() {
+            record.terms.labels.remove(NAME_LABEL);
+        }
+        Ok(record)
+    }
+}
+
 impl MachineSettings {
     /// Validates the settings of a request.
     ///
@@ -102,11 +135,9 @@ impl MachineSettings {
         check_rate_limits(rate_limits)?;
         check_volumes(&terms)?;
         let bytes: usize = terms.own_labels().map(|(name, value)| name.len() + value.len()).sum();
-        let is_long = |text: Option<String>| text.is_some_and(|text| text.len() > RESERVED_LABEL_BYTES_MAX);
         if terms.own_labels().count() > LABELS_MAX
             || bytes > LABEL_BYTES_MAX
-            || is_long(terms.name())
-            || is_long(terms.template())
+            || terms.template().is_some_and(|template| template.len() > TEMPLATE_LABEL_BYTES_MAX)
             || labels.contains_key("")
         {
             return Err(NodeError::Labels { count: labels.len(), bytes });
@@ -124,7 +155,9 @@ impl MachineSettings {
             written_volumes: Vec::new(),
             id: None,
             was: None,
-            purpose: None,
+            name: None,
+            purpose: Purpose::User,
+            inheritance: None,
             is_replacement: false,
         })
     }
@@ -163,7 +196,7 @@ impl MachineSettings {
     /// As [`MachineSettings::new`].
     pub fn for_resume(record: Record) -> Result<Self, NodeError> {
         let settings = Self::new(record.terms.clone())?;
-        Ok(Self { id: Some(record.id), was: Some(Arc::new(record)), ..settings })
+        Ok(Self { id: Some(record.id), name: record.name.clone(), was: Some(Arc::new(record)), ..settings })
     }
 
     /// Returns the settings for continuing a machine from another node, which has this much of its lifetime left.
@@ -191,7 +224,7 @@ impl MachineSettings {
     }
 
     pub(crate) fn is_inspection(&self) -> bool {
-        matches!(self.purpose, Some(ForkPurpose::Inspection))
+        self.purpose.is_inspection()
     }
 }
 

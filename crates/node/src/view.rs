@@ -46,7 +46,7 @@ pub fn machine(
     let lists = machine.egress_lists().unwrap_or_default();
     Machine {
         id: machine.forked.id,
-        name: machine.terms.name(),
+        name: machine.name.as_ref().map(ToString::to_string),
         template: machine.terms.template(),
         memory_bytes: Some(machine.class.memory().bytes()),
         vcpus: Some(machine.class.vcpu_count()),

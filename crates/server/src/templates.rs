@@ -205,7 +205,7 @@ pub(crate) async fn connect(
     let Some(upgrade) = upgrade else {
         return Err(ApiError::bad_request(format!("the request must be an HTTP upgrade to {AGENT_PROTOCOL}")));
     };
-    let id = app.services().locator.machine_of(&caller, id).await?;
+    let id = app.services().locator.machine_of(&caller, &id)?;
     let permit = app.stream_slot(&caller)?;
     let guest = app.services().machines.connect_to_agent(id).await?;
     let failed = |error: std::io::Error| {

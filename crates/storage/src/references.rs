@@ -32,7 +32,7 @@ impl Message for ReferencesRequest {
 impl ReferencesRequest {
     pub(crate) fn respond(&self, local: &LocalNode) -> BTreeSet<Uuid> {
         let mut machines = local.service().machines().all();
-        machines.retain(|machine| machine.exit.is_none() && !machine.is_task && !machine.is_temporary());
+        machines.retain(|machine| machine.exit.is_none() && machine.purpose.is_user());
         machines.iter().flat_map(|machine| bases(&machine.tenant, &machine.history)).filter(|id| self.0.contains(id)).collect()
     }
 }

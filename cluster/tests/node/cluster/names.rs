@@ -132,7 +132,7 @@ fn names_belong_to_tenants_and_are_validated() {
         node.http("POST", "/v1/forks", request.to_string().as_bytes()).refused(400, code);
     }
     let by_label = json!({"from": {"guest": "probe"}, "terms": {"labels": {"farfork.name": "a"}}});
-    node.http("POST", "/v1/forks", by_label.to_string().as_bytes()).refused(409, "NAME_TAKEN");
+    node.http("POST", "/v1/forks", by_label.to_string().as_bytes()).refused(400, "BAD_REQUEST");
     assert_eq!(fork(&node, &["--name", "cafe"]).code, Some(2));
     assert_eq!((node.cli(&["rm", "b"]).code, node.cli(&["rm", "-f", "b", "a"]).code), (Some(4), Some(0)));
     assert_eq!(node.machines().len(), 1);

@@ -6,7 +6,9 @@ use serde::{Deserialize, Serialize};
 use types::{MachineId, NodeId, Secret};
 use utoipa::ToSchema;
 
-use super::{ErrorBody, ExecAnswer, ExecRequest, Failure, ForkPurpose, Image, OtherNode, PublishedPort, RemoteSource, Terms};
+use super::{
+    ErrorBody, ExecAnswer, ExecRequest, Failure, ForkPurpose, Image, OtherNode, PublishedPort, Purpose, RemoteSource, Terms,
+};
 
 /// Request to fork machines: what to fork, how many children, and where they run.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
@@ -68,6 +70,9 @@ pub struct ForkRequest {
     /// Whether the child replaces a machine of the same node, and so needs no quota of its own. Never sent.
     #[serde(skip)]
     pub is_replacement: bool,
+    /// The purpose of the children, if a service of the node forks them for itself. Never sent.
+    #[serde(skip)]
+    pub child_purpose: Purpose,
 }
 
 impl ForkRequest {
@@ -93,6 +98,7 @@ impl ForkRequest {
             exec,
             purpose,
             is_replacement,
+            child_purpose: Purpose::User,
         }
     }
 }

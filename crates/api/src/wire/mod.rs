@@ -15,6 +15,7 @@ mod jobs;
 mod lifecycle;
 mod machine;
 mod programs;
+mod purpose;
 mod push;
 mod records;
 mod remote;
@@ -51,6 +52,7 @@ pub use programs::{
     DirectoryAnswer, Encoding, EvalAnswer, EvalRequest, ExecAnswer, ExecRequest, FileEntry, FileQuery, OutputEvent,
     TerminalControl, TerminalQuery,
 };
+pub use purpose::Purpose;
 pub use push::{PullRequest, Pulling, PushAnswer, PushRequest, RegistryCredentials, TemplateContent};
 pub use records::{ChangeRecordsAnswer, ChangeRecordsRequest, RecordChange, RecordsAnswer, RecordsQuery};
 pub use remote::{

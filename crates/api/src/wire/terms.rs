@@ -7,7 +7,7 @@ use types::{MachineId, NodeId};
 use utoipa::ToSchema;
 
 use super::lifecycle::{Lifecycle, known_lifecycle};
-use crate::rules::{NAME_LABEL, TEMPLATE_LABEL};
+use crate::rules::TEMPLATE_LABEL;
 
 /// Labels, lifetime, rate limits, volumes and network rules of machines. They survive a pause. A branch inherits the rate
 /// limits and the allow and deny lists that its request does not name.
@@ -59,21 +59,15 @@ impl RateLimits {
 }
 
 impl Terms {
-    /// Returns the machine's name.
-    #[must_use]
-    pub fn name(&self) -> Option<String> {
-        self.labels.get(NAME_LABEL).cloned()
-    }
-
     /// Returns the source that the machine's fork has recorded, because its template has only a hidden name.
     #[must_use]
     pub fn template(&self) -> Option<String> {
         self.labels.get(TEMPLATE_LABEL).cloned()
     }
 
-    /// Returns the labels without those that responses have as fields.
+    /// Returns the labels without the template, which responses have as a field.
     pub fn own_labels(&self) -> impl Iterator<Item = (&String, &String)> {
-        self.labels.iter().filter(|(name, _)| ![NAME_LABEL, TEMPLATE_LABEL].contains(&name.as_str()))
+        self.labels.iter().filter(|(name, _)| *name != TEMPLATE_LABEL)
     }
 
     /// Returns a copy of [`Self::own_labels`].

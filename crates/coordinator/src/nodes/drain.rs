@@ -27,7 +27,7 @@ impl Nodes {
                 continue;
             }
             let id = machine.forked.id;
-            if machine.is_task || machine.is_temporary() {
+            if !machine.purpose.is_user() {
                 temporary += 1;
             } else if let Some(error) = self.moves.drain_failure(id) {
                 causes.push(format!("machine {id} cannot move: {error}"));

@@ -291,7 +291,7 @@ impl Nodes {
         let (looked_for, tenant) = (given.to_owned(), caller.tenant().cloned());
         let here = self.local.host().run_read_only(move |service| {
             let id = service.machines().id_of(&looked_for, tenant.as_ref())?;
-            let machine = service.machines().machine(&id.to_string())?.machine;
+            let machine = service.machines().machine(id)?.machine;
             Ok((machine.tenant, service.images().digests().get(&machine.image).copied()))
         });
         let (tenant, digest, node) = match here.await {

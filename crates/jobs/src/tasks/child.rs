@@ -180,7 +180,7 @@ impl Tasks {
     }
 
     async fn connect(&self, id: MachineId) -> Result<Guest, GuestError> {
-        let connected = self.host.work(move |service: &Service| service.machines().connect(&id.to_string())).await;
+        let connected = self.host.work(move |service: &Service| service.machines().connect(id)).await;
         greet(connected.map_err(|error| GuestError::Refused(error.to_string()))?).await
     }
 
@@ -188,8 +188,7 @@ impl Tasks {
     async fn failure_reason(&self, id: MachineId, error: &GuestError) -> (Reason, String) {
         let until = Instant::now() + EXIT_TIMEOUT;
         loop {
-            let exit =
-                self.host.work(move |service: &Service| Ok(service.machines().machine(&id.to_string())?.machine.exit)).await;
+            let exit = self.host.work(move |service: &Service| Ok(service.machines().machine(id)?.machine.exit)).await;
             match exit {
                 Ok(Some(Exit { ended, .. })) => return (ended.reason, ended.detail),
                 // Wait for the machine to exit only if the agent disconnected. After a protocol violation, the machine is not
@@ -205,9 +204,9 @@ impl Tasks {
     /// Kills a child and waits until it has exited, so that its capacity is not given to another task while still in use.
     async fn kill(&self, id: MachineId) {
         loop {
-            match self.host.work(move |service: &Service| service.machines().kill(&[id.to_string()], false, None)).await {
+            match self.host.work(move |service: &Service| service.machines().kill_one(id)).await {
                 // The child has already exited, or is about to be killed with the node.
-                Ok(_) | Err(NodeError::Ended { .. } | NodeError::UnknownMachine { .. } | NodeError::Stopping) => return,
+                Ok(()) | Err(NodeError::Ended { .. } | NodeError::UnknownMachine { .. } | NodeError::Stopping) => return,
                 Err(error) => tracing::warn!(machine = %id, %error, "cannot kill a task's child; will retry"),
             }
             tokio::time::sleep(KILL_RETRY_INTERVAL).await;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::Caller;
-use api::wire::{ForkAnswer, ForkRequest, ForkSource, RemoteSource};
+use api::wire::{ForkAnswer, ForkPurpose, ForkRequest, ForkSource, Purpose, RemoteSource};
 use control::state::ImageKey;
 use futures_util::future::BoxFuture;
 use membership::{Membership, OperationError};
@@ -13,7 +13,8 @@ use node::service::{ForkFrom, ForkSpec, check_count};
 use node::view::fork_answer;
 use node::{Class, MachineSettings, NodeAddress, NodeError};
 use tokio::time::Instant;
-use types::{Digest, FullName, MemorySize, NodeId, Tenant};
+use types::{Digest, FullName, MachineId, MemorySize, Name, NodeId, Tenant};
+use uuid::Uuid;
 
 use super::first_command::FirstSteps;
 use super::{Forks, Gone, first_command};
@@ -26,7 +27,7 @@ impl Forks {
     pub(crate) async fn resolve_source(&self, caller: &Caller, request: ForkRequest) -> Result<ForkRequest, OperationError> {
         let from = match request.from {
             ForkSource::Image(id) => ForkSource::Image(self.images.image_of(caller, id).await?),
-            ForkSource::Machine(id) => ForkSource::Machine(self.locator.machine_of(caller, id).await?),
+            ForkSource::Machine(id) => ForkSource::Machine(self.locator.machine_of(caller, &id)?.to_string()),
             ForkSource::Template(name) => ForkSource::Template(caller.name(&name)?.to_string()),
             other => other,
         };
@@ -183,11 +184,19 @@ pub fn check_amounts(count: u64, limit_bytes: Option<u64>) -> Result<(), NodeErr
     if limit_bytes == Some(0) { Err(NodeError::Limit) } else { Ok(()) }
 }
 
-/// Parses an API fork request into the [`ForkSpec`] that this node's service executes.
+/// Parses an API fork request into the [`ForkSpec`] that this node's service executes. A machine must have its full ID.
 pub(crate) fn spec_of(request: ForkRequest) -> Result<ForkSpec, NodeError> {
     let ForkRequest { from, count, memory_bytes, vcpus, limit_bytes, verify, network, tenant, .. } = request;
     let mut settings = MachineSettings::new(request.terms)?;
-    (settings.purpose, settings.is_replacement) = (request.purpose, request.is_replacement);
+    settings.name = request.name.as_deref().map(Name::parse).transpose()?;
+    settings.is_replacement = request.is_replacement;
+    settings.purpose = request.child_purpose;
+    match request.purpose {
+        Some(ForkPurpose::Branch(inheritance)) => settings.inheritance = Some(inheritance),
+        Some(ForkPurpose::Inspection) => settings.purpose = Purpose::Inspection,
+        None => {}
+    }
+
     let class_is_given = memory_bytes.is_some() || vcpus.is_some();
     let from = match from {
         ForkSource::Guest(guest) => {
@@ -199,12 +208,15 @@ pub(crate) fn spec_of(request: ForkRequest) -> Result<ForkSpec, NodeError> {
         _ if class_is_given => return Err(NodeError::ClassIsGiven),
         ForkSource::Image(id) => ForkFrom::Image(id),
         ForkSource::Template(name) => ForkFrom::Template(FullName::parse(&name)?),
-        ForkSource::Machine(id) => ForkFrom::Machine(id),
+        ForkSource::Machine(id) => match Uuid::try_parse(&id) {
+            Ok(uuid) => ForkFrom::Machine(MachineId::from_uuid(uuid)),
+            Err(_) => return Err(NodeError::UnknownMachine { id }),
+        },
         ForkSource::Remote(RemoteSource { image, holders }) => {
             let holders = holders.iter().map(|holder| holder.parse::<NodeAddress>()).collect::<Result<_, _>>()?;
             ForkFrom::Remote { image: image.parse::<Digest>()?, holders }
         }
     };
     let tenant = tenant.map(|tenant| tenant.parse::<Tenant>()).transpose()?;
-    Ok(ForkSpec { from, count, limit_bytes, verify, network, tenant, is_task: false, settings })
+    Ok(ForkSpec { from, count, limit_bytes, verify, network, tenant, settings })
 }

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | this one | entry points, with their permission and limit checks |
 //! | `inherit` | adds a parent's restrictions to the request for a branch |
+//! | `labels` | refuses reserved labels, and encodes names and purposes for other nodes |
 //! | `route` | decides where a fork runs; no I/O, no clock |
 //! | `execute` | carries a route out, and routes again if it started nothing |
 //! | `nat` | prefers nodes with NAT for machines that need the internet |
@@ -17,6 +18,7 @@
 mod execute;
 mod first_command;
 mod inherit;
+mod labels;
 mod local;
 mod nat;
 mod remote;
@@ -27,7 +29,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::Caller;
-use api::rules::NAME_LABEL;
 use api::wire::{BranchRequest, ForkAnswer, ForkRequest, ForkSource, OtherNode, Terms};
 use control::command::Refusal;
 use membership::operation_error::is_out_of_capacity;
@@ -111,16 +112,17 @@ impl Forks {
         gone: Gone<'_>,
     ) -> Result<ForkAnswer, OperationError> {
         check_no_purpose(&request)?;
+        labels::check(&request)?;
         authorize(caller, &mut request)?;
         check_terms(caller, &request.terms, request.count)?;
         check_limits(&request)?;
         first_command::check(&mut request)?;
         self.check_members_run_programs(&request)?;
         if let ForkSource::Machine(given) = &mut request.from {
-            *given = self.locator.names().resolve(caller, given).await?;
-            let id = self.local.service().machines().id_of(given, caller.tenant())?;
-            let unknown = || NodeError::UnknownMachine { id: id.to_string() };
-            inherit::inherit(&mut request, &self.local.service().machines().known(id).ok_or_else(unknown)?);
+            let resolved = self.locator.names().resolve(caller, given).await?;
+            let id = self.locator.machine_of(caller, &resolved)?;
+            *given = id.to_string();
+            inherit::inherit(&mut request, &self.local.machine(id)?);
             // The combined lists may be too long.
             check_terms(caller, &request.terms, request.count)?;
         }
@@ -140,8 +142,8 @@ impl Forks {
             (None, None) => spec_of(request.clone()).map(|spec| self.local.service().tenant_of(&spec)).unwrap_or_default(),
         };
         self.secrets.prepare_headers(&tenant, request.terms.egress.as_ref()).await?;
-        let reservation = self.reserve_name(&tenant, &mut request).await?;
-        let name = request.terms.name();
+        let reservation = self.reserve_name(&tenant, &request).await?;
+        let name = request.name.clone();
         let mut forked = self.execute_when_there_is_room(caller, &tenant, request, gone).await;
         drop(reservation);
         forked.iter_mut().flat_map(|answer| &mut answer.children).for_each(|child| child.name.clone_from(&name));
@@ -161,19 +163,14 @@ impl Forks {
         }
     }
 
-    /// Reserves the name of a request's child, if it has one, and moves it into the labels.
-    async fn reserve_name(
-        &self,
-        tenant: &Tenant,
-        request: &mut ForkRequest,
-    ) -> Result<Option<Reservation<'_>>, OperationError> {
-        request.terms.labels.extend(request.name.take().map(|name| (NAME_LABEL.to_owned(), name)));
-        let Some(name) = request.terms.name() else { return Ok(None) };
+    /// Reserves the name of a request's child, if it has one.
+    async fn reserve_name(&self, tenant: &Tenant, request: &ForkRequest) -> Result<Option<Reservation<'_>>, OperationError> {
+        let Some(name) = &request.name else { return Ok(None) };
         if request.count != 1 {
             let remedy = "fork each named machine separately, or give the machines a label instead";
             return Err(OperationError::new(api::ErrorCode::BadRequest, "only a single child can have a name", remedy));
         }
-        Box::pin(self.locator.names().reserve(tenant, &name)).await.map(Some)
+        Box::pin(self.locator.names().reserve(tenant, name)).await.map(Some)
     }
 
     /// Freezes a running machine on this node, lets it continue, and forks children from that instant.
@@ -219,6 +216,8 @@ impl Forks {
         gone: Gone<'_>,
     ) -> Result<ForkAnswer, OperationError> {
         authorize(caller, &mut request)?;
+        labels::decode_name(&mut request);
+        labels::decode_purpose(&mut request);
         if let Ok(member) = self.local.member()
             && check_open(&member.consensus.stale(), member.node()).is_err()
         {
@@ -248,6 +247,8 @@ impl Forks {
             return Err(NodeError::NotTrusted { node: peer, tenant }.into());
         }
         check_no_purpose(&request)?;
+        labels::decode_name(&mut request);
+        labels::check(&request)?;
         let uses_node = !request.terms.publish.is_empty() || !request.terms.volumes.is_empty();
         let uses_node = uses_node || request.terms.egress.as_ref().is_some_and(|egress| !egress.headers.is_empty());
         if request.on.is_some() || uses_node || !matches!(request.from, ForkSource::Remote(_)) {
@@ -262,7 +263,7 @@ impl Forks {
             let message = "a node outside the cluster may not fork machines with a network for a tenant that has secrets";
             return Err(OperationError::Invalid(message.to_owned()));
         }
-        let _name = self.reserve_name(&tenant, &mut request).await?;
+        let _name = self.reserve_name(&tenant, &request).await?;
         let answer = self.start_or_kill(timeout, ForkRequest { tenant: Some(tenant.to_string()), ..request }, gone).await?;
         Ok(ForkAnswer { on: Some(OtherNode { node: network.trust.own().peer().node, address: String::new() }), ..answer })
     }

@@ -18,7 +18,7 @@ use node::service::remote_fork_timeout;
 use node::{NodeAddress, NodeError};
 use types::NodeId;
 
-use super::{Forks, first_command};
+use super::{Forks, first_command, labels};
 
 /// A caller whose rights are raised to those of an admin of all tenants, for one request to another member.
 ///
@@ -44,7 +44,7 @@ pub(crate) async fn send_to_member(
     // A template's commands may have to stop, and to become ready again on the volumes.
     let restart = Duration::from_secs(if request.terms.volumes.is_empty() { 0 } else { 180 });
     let timeout = timeout_of(request) + restart + copy_timeout(&member.consensus.stale(), node, request);
-    match member.call(node, &peers::fork(request, timeout).by(&caller.0), timeout).await {
+    match member.call(node, &peers::fork(&labels::encode(request), timeout).by(&caller.0), timeout).await {
         Ok(answer) => check_count(answer, request.count).map(Ok).map_err(|detail| ClusterError::NoAnswer { node, detail }),
         Err(CallError::Remote { error, .. }) => Ok(Err(*error)),
         Err(CallError::Cluster(error)) => Err(error),
@@ -93,7 +93,7 @@ impl Forks {
                 connected => connected?,
             };
             let timeout = timeout_of(request);
-            let call = peers::fork(request, timeout);
+            let call = peers::fork(&labels::encode(request), timeout);
             let response = tokio::time::timeout(timeout, async { read_whole(send_on(stream, call.request()).await?).await });
             let response = response.await.map_err(|_| no_answer(format!("timed out after {timeout:?}")))?;
             let (status, bytes) = response.map_err(disconnected)?;

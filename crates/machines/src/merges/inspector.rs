@@ -211,7 +211,8 @@ impl Inspector {
     pub(crate) async fn discard(&self, machines: Vec<Place>) {
         for (id, node) in machines {
             let killed = if node == self.local.id() {
-                self.local.run_unlimited(move |service| service.leave(id)).await.map(drop).map_err(OperationError::from)
+                let guard = self.local.lock_machine(id).await;
+                self.local.change_unlimited(&guard, node::Service::leave).await.map(drop).map_err(OperationError::from)
             } else {
                 self.machines
                     .kill(&self.local.caller(), false, KillRequest { ids: vec![id.to_string()], all: false })

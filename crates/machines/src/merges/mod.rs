@@ -75,6 +75,11 @@ fn effects_of(side: &Side) -> &[Effect] {
     side.history.as_ref().map_or(&[], |history| &history.effects)
 }
 
+/// Returns the ID of the last rollback or adoption in a history.
+fn last_replacement(history: &History) -> Option<Uuid> {
+    history.events.iter().rfind(|event| matches!(event.kind, EventKind::Rollback | EventKind::Adopt)).map(|event| event.id)
+}
+
 fn check_tenants(one: &Side, other: &Side) -> Result<(), OperationError> {
     let different = || OperationError::Invalid(format!("{} and {} belong to different tenants", one.given, other.given));
     if one.tenant == other.tenant { Ok(()) } else { Err(different()) }
@@ -307,8 +312,7 @@ impl Merges {
 
     /// Returns a machine's record, with one more event in its history.
     pub(crate) async fn mark_here(&self, id: MachineId) -> Result<Record, OperationError> {
-        let mut record =
-            self.local.host().run_read_only(move |service| service.machines().full_record(&id.to_string(), None)).await?;
+        let mut record = self.local.host().run_read_only(move |service| service.machines().full_record(id)).await?;
         if let Some(history) = &mut record.history {
             history.events.push(history::event(EventKind::Checkpoint, id, None).into());
         }
@@ -323,25 +327,41 @@ impl Merges {
         effects: Vec<Effect>,
         merged: Option<Merged>,
     ) -> Result<(), OperationError> {
+        if node == self.local.id() {
+            return self.record_merge_here(event, &effects, merged).await;
+        }
+
         let mut result = Ok(());
         if let Some(merged) = merged {
-            result =
-                self.add_to_history(node, HistoryRequest::AddMerge(event.clone(), effects.clone(), Box::new(merged))).await;
+            let request = HistoryRequest::AddMerge(event.clone(), effects.clone(), Box::new(merged));
+            result = self.histories.send_history_request(node, &request).await.map(drop);
             if result.is_ok() {
                 return result;
             }
         }
-        self.add_to_history(node, HistoryRequest::AddEvent(event, effects)).await.and(result)
+        self.histories.send_history_request(node, &HistoryRequest::AddEvent(event, effects)).await.and(result)
     }
 
-    async fn add_to_history(&self, node: types::NodeId, request: HistoryRequest) -> Result<(), OperationError> {
+    /// Adds a merge to the history of a machine of this node.
+    pub(crate) async fn record_merge_here(
+        &self,
+        event: Event,
+        effects: &[Effect],
+        merged: Option<Merged>,
+    ) -> Result<(), OperationError> {
+        let id = event.machine;
+        let before = last_replacement(&self.local.machine(id)?.history);
+        let guard = self.local.lock_machine(id).await;
+
+        // A rollback or an adoption during the wait has discarded the merged files, so later merges must take them again.
+        if last_replacement(&self.local.machine(id)?.history) != before {
+            return Ok(());
+        }
+
         let machines = self.local.service().machines();
-        match request {
-            HistoryRequest::AddMerge(event, effects, merged) if node == self.local.id() => {
-                Ok(machines.add_merge(event, &effects, *merged)?)
-            }
-            HistoryRequest::AddEvent(event, effects) if node == self.local.id() => Ok(machines.add_event(event, &effects)?),
-            request => self.histories.send_history_request(node, &request).await.map(drop),
+        match merged {
+            Some(merged) => Ok(machines.add_merge(&guard, event, effects, merged)?),
+            None => Ok(machines.add_event(&guard, event, effects)?),
         }
     }
 

@@ -176,7 +176,7 @@ pub(super) fn event(kind: &str, lifecycle: Lifecycle, machine: &Machine) -> Clus
         lifecycle: Some(lifecycle),
         parent,
         job,
-        name: machine.terms.name(),
+        name: machine.name.as_ref().map(ToString::to_string),
         labels,
         ..ClusterEvent::new(kind, Some(&machine.tenant))
     }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use api::wire::{Egress, History, Inheritance, Lifecycle, Terms};
-use types::{FullName, ImageId, MachineId, Secret, Tenant};
+use api::wire::{Egress, History, Inheritance, Lifecycle, Purpose, Terms};
+use types::{FullName, ImageId, MachineId, Name, Secret, Tenant};
 use uuid::Uuid;
 
 use crate::clock::unix_ms;
@@ -30,8 +30,10 @@ pub struct Machine {
     pub limit_bytes: Option<u64>,
     /// Private memory in bytes that capacity accounting assumes for the machine.
     pub claim_bytes: u64,
-    /// Whether the machine runs a job task. The cluster's scheduler accounts for the memory of such machines, not this node.
-    pub is_task: bool,
+    /// The reason why the machine was started.
+    pub purpose: Purpose,
+    /// The name that a user has given to the machine.
+    pub name: Option<Name>,
     /// The machine's size and devices.
     pub class: vm::Class,
     /// The machine's labels, lifetime and network settings.
@@ -60,8 +62,6 @@ pub struct Machine {
     pub recorded_traffic: Arc<[api::wire::Effect]>,
     /// ID of the state that the machine's image holds, if it was branched and has not been resumed or moved since.
     pub state_at_branch: Option<Uuid>,
-    /// Whether the machine exists only so that its files can be read.
-    pub is_inspection: bool,
     /// The state in the machine's [lifecycle](crate::lifecycle).
     pub lifecycle: Lifecycle,
     /// Whether the operation in progress has stopped the vCPUs.
@@ -84,6 +84,7 @@ impl Machine {
     pub fn record(&self) -> Record {
         Record {
             id: self.forked.id,
+            name: self.name.clone(),
             tenant: self.tenant.clone(),
             parent: self.parent,
             terms: (*self.terms).clone(),
@@ -172,18 +173,5 @@ impl Image {
     #[must_use]
     pub fn new(facts: ImageFacts, origin: Origin, name: Option<FullName>) -> Self {
         Self { facts, origin, name, created: identity::clock::wall(), built: Arc::from([]), inheritance: None }
-    }
-}
-
-/// Label of the machines that run the steps of builds.
-pub const BUILD_LABEL: &str = "farfork.build";
-/// Label of the machines through which the gateway reaches the files of a volume.
-pub const VOLUME_HELPER_LABEL: &str = "farfork.volume-helper";
-
-impl Machine {
-    /// Whether the node has started the machine for a request, which needs it here and ends it.
-    #[must_use]
-    pub fn is_temporary(&self) -> bool {
-        self.is_inspection || [BUILD_LABEL, VOLUME_HELPER_LABEL].into_iter().any(|label| self.terms.labels.contains_key(label))
     }
 }

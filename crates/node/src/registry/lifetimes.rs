@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use api::wire::{AtEnd, Lifecycle};
 use types::MachineId;
 
-use super::{Machine, Registry};
+use super::{Machine, MachineGuard, Registry};
 use crate::error::NodeError;
 
 impl Registry {
@@ -14,23 +14,21 @@ impl Registry {
     ///
     /// # Errors
     /// As [`Registry::running_machine`].
-    pub fn change(&self, given: &str, change: impl FnOnce(&mut Machine)) -> Result<MachineId, NodeError> {
+    pub fn change(&self, guard: &MachineGuard, change: impl FnOnce(&mut Machine)) -> Result<(), NodeError> {
         let mut inner = self.lock();
-        let id = inner.machine_id(given)?;
-        let running = inner.machines.get_mut(&id).filter(|machine| machine.is_live());
-        let Some(machine) = running else { return Err(inner.ended_error(id)) };
+        let machine = inner.live(guard.id())?;
         change(machine);
         let ends = machine.ends;
         inner.expect_end(ends);
-        Ok(id)
+        Ok(())
     }
 
     /// Sets a running machine's lifetime, counted from now.
     ///
     /// # Errors
     /// As [`Registry::running_machine`].
-    pub fn set_lifetime(&self, given: &str, lifetime: Option<Duration>) -> Result<MachineId, NodeError> {
-        self.change(given, |machine| {
+    pub fn set_lifetime(&self, guard: &MachineGuard, lifetime: Option<Duration>) -> Result<(), NodeError> {
+        self.change(guard, |machine| {
             machine.ends = lifetime.map(|lifetime| Instant::now() + lifetime);
             machine.is_due = false;
             Arc::make_mut(&mut machine.terms).lifetime_ms = lifetime.and_then(|time| time.as_millis().try_into().ok());
@@ -54,6 +52,8 @@ impl Registry {
             }
             match machine.terms.at_end {
                 _ if machine.ends.is_none_or(|ends| ends > now) => {}
+                // A new lifetime may be waiting for the lock.
+                _ if self.locks.is_in_use(*id) => {}
                 AtEnd::Kill => {
                     machine.is_claimed = true;
                     claimed.push(*id);

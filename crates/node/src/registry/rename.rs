@@ -2,7 +2,7 @@
 
 use types::MachineId;
 
-use super::{Machine, Registry};
+use super::{Machine, MachineGuard, Registry};
 use crate::error::NodeError;
 
 impl Registry {
@@ -14,19 +14,19 @@ impl Registry {
     pub fn rename(
         &self,
         from: MachineId,
-        to: MachineId,
+        to: &MachineGuard,
         change: impl FnOnce(&mut Machine) -> Result<(), NodeError>,
     ) -> Result<(), NodeError> {
         let mut inner = self.lock();
         let running = inner.machines.get(&from).filter(|machine| machine.is_live());
         let mut machine = running.cloned().ok_or_else(|| inner.ended_error(from))?;
         change(&mut machine)?;
-        machine.forked.id = to;
+        machine.forked.id = to.id();
         inner.expect_end(machine.ends);
         if let Some(old) = inner.machines.remove(&from) {
             inner.accounts.rename(&old, &machine, &self.events);
         }
-        inner.machines.insert(to, machine);
+        inner.machines.insert(to.id(), machine);
         Ok(())
     }
 }

@@ -1,9 +1,8 @@
 //! Applies the steps of the [lifecycle](crate::lifecycle) to the registry's machines.
 
 use api::wire::Lifecycle;
-use types::MachineId;
 
-use super::Registry;
+use super::{MachineGuard, Registry, unknown};
 use crate::error::NodeError;
 use crate::lifecycle::{Step, transition};
 
@@ -12,9 +11,10 @@ impl Registry {
     ///
     /// # Errors
     /// [`NodeError`] if the machine is unknown, or its state does not allow the step.
-    pub(crate) fn advance(&self, id: MachineId, step: Step) -> Result<bool, NodeError> {
+    pub(crate) fn advance(&self, guard: &MachineGuard, step: Step) -> Result<bool, NodeError> {
+        let id = guard.id();
         let mut inner = self.lock();
-        let machine = inner.machines.get_mut(&id).ok_or_else(|| NodeError::UnknownMachine { id: id.to_string() })?;
+        let machine = inner.machines.get_mut(&id).ok_or_else(|| unknown(id))?;
         let has_exited = machine.exit.is_some();
         // Only a replacement brings back a machine that has exited, and that has a new entry.
         let step = if has_exited && matches!(step, Step::Finish | Step::Cancel) { Step::End } else { step };

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use api::wire::{Lifecycle, Terms};
+use api::wire::{Lifecycle, Purpose, Terms};
+use futures_util::FutureExt;
 
 use super::*;
 use crate::engine::Forked;
@@ -21,7 +22,8 @@ fn machine(id: MachineId) -> Machine {
         limit_bytes: None,
         offline_egress: None,
         claim_bytes: 1 << 20,
-        is_task: false,
+        purpose: Purpose::User,
+        name: None,
         class: vm::Class::new(types::MemorySize::from_bytes(2 << 20).unwrap(), 1).unwrap(),
         terms: Arc::default(),
         secret: String::new().into(),
@@ -35,12 +37,15 @@ fn machine(id: MachineId) -> Machine {
         history: Arc::new(crate::history::of_fork(id, None)),
         recorded_traffic: Arc::default(),
         state_at_branch: None,
-        is_inspection: false,
         lifecycle: Lifecycle::Running,
         is_stopped: false,
         is_claimed: false,
         exit: None,
     }
+}
+
+fn guard(registry: &Registry, number: u128) -> MachineGuard {
+    registry.guard(id(number)).now_or_never().expect("the machine is not locked")
 }
 
 fn guest_exit() -> Ended {
@@ -61,16 +66,16 @@ fn exit_reported_before_registration_is_kept() {
 #[test]
 fn a_machine_is_ended_once() {
     let registry = Registry::default();
-    let full = id(0xABCD_1234).to_string();
+    let full = id(0xABCD_1234);
     assert_eq!(registry.started(machine(id(0xABCD_1234))), None);
     assert_eq!(registry.taken(), (1, 1, 1 << 20));
-    assert_eq!(registry.claim("1234").unwrap(), id(0xABCD_1234));
-    assert!(matches!(registry.claim(&full), Err(NodeError::Ended { reason: Reason::Killed, .. })));
+    assert_eq!(registry.claim(full).unwrap(), id(0xABCD_1234));
+    assert!(matches!(registry.claim(full), Err(NodeError::Ended { reason: Reason::Killed, .. })));
     assert!(!registry.report_exit(id(0xABCD_1234), &guest_exit()));
     registry.release_claim(id(0xABCD_1234));
     assert_eq!(registry.claim_all(None), [id(0xABCD_1234)]);
     registry.ended(id(0xABCD_1234), guest_exit(), Arc::from([]), 0);
-    assert!(matches!(registry.running_machine(&full), Err(NodeError::Ended { reason: Reason::GuestShutdown, .. })));
+    assert!(matches!(registry.running_machine(full), Err(NodeError::Ended { reason: Reason::GuestShutdown, .. })));
     assert_eq!(registry.counts(), Counts { running: 0, ended: 1, images: 0 });
     assert_eq!(registry.taken(), (0, 0, 0));
 }
@@ -81,10 +86,10 @@ fn ambiguous_suffix_lists_the_candidates() {
     for number in [0x1_5555, 0x2_5555] {
         assert_eq!(registry.started(machine(id(number))), None);
     }
-    let Err(NodeError::Ambiguous { candidates, .. }) = registry.machine("5555") else { panic!("not ambiguous") };
+    let Err(NodeError::Ambiguous { candidates, .. }) = registry.machine_id("5555", None) else { panic!("not ambiguous") };
     assert_eq!(candidates, [id(0x1_5555).to_string(), id(0x2_5555).to_string()]);
-    assert_eq!(registry.machine("15555").unwrap().forked.id, id(0x1_5555));
-    assert!(matches!(registry.machine("35555"), Err(NodeError::UnknownMachine { .. })));
+    assert_eq!(registry.machine_id("15555", None).unwrap(), id(0x1_5555));
+    assert!(matches!(registry.machine_id("35555", None), Err(NodeError::UnknownMachine { .. })));
 }
 
 #[test]
@@ -96,8 +101,8 @@ fn oldest_ended_machines_are_dropped() {
         registry.ended(id(number), guest_exit(), Arc::from([]), 0);
     }
     assert_eq!(registry.counts(), Counts { running: 0, ended: ENDED_MAX, images: 0 });
-    assert!(registry.machine(&id(0).to_string()).is_err());
-    assert!(registry.machine(&id(1).to_string()).is_ok());
+    assert!(registry.machine(id(0)).is_err());
+    assert!(registry.machine(id(1)).is_ok());
 }
 
 #[test]
@@ -113,23 +118,24 @@ fn expired_machines_are_claimed_once() {
     // Simulate a failed kill, after which the claim is released.
     registry.release_claim(id(3));
     assert_eq!(registry.claim_overdue(after(6)), [id(3)]);
-    registry.set_lifetime(&id(1).to_string(), None).unwrap();
-    registry.set_lifetime(&id(2).to_string(), Some(Duration::from_secs(60))).unwrap();
+    registry.set_lifetime(&guard(&registry, 1), None).unwrap();
+    registry.set_lifetime(&guard(&registry, 2), Some(Duration::from_secs(60))).unwrap();
     assert_eq!(registry.claim_overdue(after(30)), []);
     assert_eq!(registry.claim_overdue(after(600)), [id(2)]);
 }
 
 #[test]
 fn new_lifetime_cancels_a_pending_pause() {
-    let (registry, now, given) = (Registry::default(), Instant::now(), id(1).to_string());
+    let registry = Registry::default();
+    let now = Instant::now();
     let terms = Arc::new(Terms { at_end: api::wire::AtEnd::Pause, ..Terms::default() });
     assert_eq!(registry.started(Machine { ends: Some(now), terms, ..machine(id(1)) }), None);
     for expected in [vec![id(1)], vec![]] {
         assert_eq!((registry.claim_overdue(now), registry.take_to_pause()), (vec![], expected));
     }
-    assert!(registry.machine(&given).unwrap().is_due);
-    registry.set_lifetime(&given, Some(Duration::from_secs(9))).unwrap();
-    assert!(!registry.machine(&given).unwrap().is_due);
+    assert!(registry.machine(id(1)).unwrap().is_due);
+    registry.set_lifetime(&guard(&registry, 1), Some(Duration::from_secs(9))).unwrap();
+    assert!(!registry.machine(id(1)).unwrap().is_due);
 }
 
 #[test]
@@ -137,24 +143,61 @@ fn lifetime_expires_only_after_the_operation_in_progress() {
     let registry = Registry::default();
     let now = Instant::now();
     assert_eq!(registry.started(Machine { ends: Some(now), is_stopped: true, ..machine(id(1)) }), None);
-    registry.change(&id(1).to_string(), |machine| machine.lifecycle = Lifecycle::Moving).unwrap();
+    registry.change(&guard(&registry, 1), |machine| machine.lifecycle = Lifecycle::Moving).unwrap();
     assert_eq!(registry.claim_overdue(now), []);
-    assert_eq!(registry.advance(id(1), Step::Cancel), Ok(true), "the vCPUs are restarted");
+    assert_eq!(registry.advance(&guard(&registry, 1), Step::Cancel), Ok(true), "the vCPUs are restarted");
     assert_eq!(registry.claim_overdue(now), [id(1)]);
 }
 
 #[test]
 fn no_step_of_an_operation_brings_back_an_exited_machine() {
     let registry = Registry::default();
-    let lifecycle = || registry.machine(&id(1).to_string()).unwrap().lifecycle;
+    let lifecycle = || registry.machine(id(1)).unwrap().lifecycle;
     assert_eq!(registry.started(machine(id(1))), None);
-    assert_eq!(registry.advance(id(1), Step::Pause), Ok(false));
-    assert!(matches!(registry.advance(id(1), Step::Move), Err(NodeError::Transition(_))));
+    assert_eq!(registry.advance(&guard(&registry, 1), Step::Pause), Ok(false));
+    assert!(matches!(registry.advance(&guard(&registry, 1), Step::Move), Err(NodeError::Transition(_))));
     assert!(registry.report_exit(id(1), &guest_exit()));
     registry.ended(id(1), guest_exit(), Arc::from([]), 0);
     for step in [Step::Cancel, Step::Finish, Step::Pause] {
-        assert!(matches!(registry.advance(id(1), step), Err(NodeError::Ended { reason: Reason::GuestShutdown, .. })));
+        assert!(matches!(
+            registry.advance(&guard(&registry, 1), step),
+            Err(NodeError::Ended { reason: Reason::GuestShutdown, .. })
+        ));
     }
-    assert_eq!((registry.advance(id(1), Step::Replace), lifecycle()), (Ok(false), Lifecycle::Replacing));
-    assert_eq!((registry.advance(id(1), Step::Cancel), lifecycle()), (Ok(false), Lifecycle::Ended));
+    assert_eq!((registry.advance(&guard(&registry, 1), Step::Replace), lifecycle()), (Ok(false), Lifecycle::Replacing));
+    assert_eq!((registry.advance(&guard(&registry, 1), Step::Cancel), lifecycle()), (Ok(false), Lifecycle::Ended));
+}
+
+#[test]
+fn lifetime_does_not_expire_while_a_change_waits_for_the_guard() {
+    let registry = Registry::default();
+    let now = Instant::now();
+    assert_eq!(registry.started(Machine { ends: Some(now), ..machine(id(1)) }), None);
+
+    let checkpoint = guard(&registry, 1);
+    let mut renewal = Box::pin(registry.guard(id(1)));
+    assert!(renewal.as_mut().now_or_never().is_none());
+    assert_eq!(registry.claim_overdue(now), []);
+
+    drop(checkpoint);
+    assert_eq!(registry.claim_overdue(now), []);
+
+    drop(renewal);
+    assert_eq!(registry.claim_overdue(now), [id(1)]);
+}
+
+#[test]
+fn name_is_a_label_only_in_the_json_of_a_record() {
+    let name = Some(types::Name::parse("web").unwrap());
+    let mut json = serde_json::to_value(Machine { name: name.clone(), ..machine(id(1)) }.record()).unwrap();
+    assert_eq!(json["terms"]["labels"], serde_json::json!({ "farfork.name": "web" }));
+    assert_eq!(json.get("name"), None);
+
+    let record: crate::settings::Record = serde_json::from_str(&json.to_string()).unwrap();
+    assert_eq!((record.name, record.terms.labels.len()), (name, 0));
+
+    json["terms"]["labels"]["farfork.name"] = "Not a name".into();
+    let record: crate::settings::Record = serde_json::from_str(&json.to_string()).unwrap();
+    assert_eq!(record.name, None);
+    assert_eq!(serde_json::to_value(record).unwrap(), json);
 }

@@ -21,12 +21,15 @@ impl Service {
     pub(super) fn admit_fork(&self, spec: &ForkSpec, children: u64) -> Result<(), NodeError> {
         // Always admit job tasks. The cluster's leader has already checked them against this node's reported memory, and a
         // rejection would use up one of a task's attempts.
-        if spec.is_task || self.machines.memory_use().limit_bytes.is_none() {
+        if spec.settings.purpose.is_task() || self.machines.memory_use().limit_bytes.is_none() {
             return Ok(());
         }
         let image_bytes = match &spec.from {
             ForkFrom::Guest(_, class) => class.memory().bytes() / 4,
-            ForkFrom::Machine(given) => self.machines.measured_bytes(self.machines.registry.running_machine(given)?),
+            ForkFrom::Machine(id) => {
+                self.machines.registry.running_machine(*id)?;
+                self.machines.measured_bytes(*id)
+            }
             ForkFrom::Template(_) | ForkFrom::Image(_) | ForkFrom::Remote { .. } => 0,
         };
         self.machines.check_room("the fork", image_bytes.saturating_add(children.saturating_mul(MACHINE_BYTES_MIN)))

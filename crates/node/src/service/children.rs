@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use agent::protocol::REVISION_SPAWN;
-use api::wire::{Child, ForkPurpose};
+use api::wire::Child;
 use parking_lot::Mutex;
 use types::MachineId;
 use vm::class::Devices;
@@ -50,7 +50,7 @@ impl Machines {
             && spec.settings.terms.volumes.is_empty()
             && !spec.settings.is_inspection();
         let node = *self.node.lock();
-        let spares = (has_agent && !is_resume && !spec.is_task && is_plain).then_some(SpareRequest {
+        let spares = (has_agent && !is_resume && !spec.settings.purpose.is_task() && is_plain).then_some(SpareRequest {
             image: image.facts.id,
             count: spec.count,
             limit_bytes: spec.limit_bytes,
@@ -108,7 +108,7 @@ impl Machines {
         tracing::info!(image = %image.facts.id, children = running.len(), failures = failures.len(), "fork");
         let (running, failures) = batch_outcome(running, failures)?;
         // A task's machine is announced once its job is known.
-        if !spec.is_task && !spec.settings.is_inspection() {
+        if !spec.settings.purpose.is_task() && !spec.settings.is_inspection() {
             let kind = match spec.from {
                 ForkFrom::Remote { .. } if is_resume => "machine.moved",
                 _ if is_resume => "machine.resumed",
@@ -116,7 +116,7 @@ impl Machines {
             };
             running.iter().for_each(|id| self.registry.announce(*id, kind));
         }
-        let machines: Vec<Machine> = running.iter().filter_map(|id| self.registry.machine(&id.to_string()).ok()).collect();
+        let machines: Vec<Machine> = running.iter().filter_map(|id| self.known(*id)).collect();
         if let Some((request, readiness)) = spares.zip(machines.first().and_then(|machine| machine.readiness.as_ref()))
             && readiness.allows_spares(is_connected)
             // The next check of the memory would kill them.
@@ -204,9 +204,9 @@ impl Machines {
     fn register_child(&self, forked: Forked, image: &Image, spec: &ForkSpec, claim_bytes: u64) {
         metrics::forked(&forked);
         let (id, was) = (forked.id, spec.settings.was.as_deref());
-        let inheritance = match &spec.settings.purpose {
+        let inheritance = match &spec.settings.inheritance {
             _ if was.is_some() || spec.settings.is_inspection() => None,
-            Some(ForkPurpose::Branch(inheritance)) => Some(inheritance),
+            Some(inheritance) => Some(inheritance),
             _ => image.inheritance.as_ref(),
         };
         let history = match (was, inheritance) {
@@ -228,7 +228,8 @@ impl Machines {
             created: was.map_or_else(::identity::clock::wall, |was| UNIX_EPOCH + Duration::from_millis(was.created_unix_ms)),
             limit_bytes: spec.limit_bytes,
             claim_bytes,
-            is_task: spec.is_task,
+            purpose: spec.settings.purpose,
+            name: spec.settings.name.clone(),
             class: image.facts.class,
             terms: Arc::clone(&spec.settings.terms),
             offline_egress: was.map_or(inherited_egress, |was| was.offline_egress.clone()),
@@ -243,7 +244,6 @@ impl Machines {
             history: Arc::new(history),
             recorded_traffic: Arc::default(),
             state_at_branch: inheritance.map(|of| of.state),
-            is_inspection: spec.settings.is_inspection(),
             lifecycle: spec.settings.lifecycle(),
             is_stopped: false,
             is_claimed: false,
@@ -343,10 +343,8 @@ impl Machines {
             self.open_ports(id, ports)
         };
         match opened.map_or_else(open, Ok) {
-            Ok(published) => self.registry.change(&id.to_string(), |machine| machine.published = published).map(drop),
-            Err(error) => {
-                self.end_claimed(self.registry.claim(&id.to_string())?, "its ports could not be published").and(Err(error))
-            }
+            Ok(published) => self.registry.published(id, published),
+            Err(error) => self.end_claimed(self.registry.claim(id)?, "its ports could not be published").and(Err(error)),
         }
     }
 
@@ -377,7 +375,7 @@ impl Machines {
     /// Kills a child that failed verification or setup, and returns the error to report. If the child had already exited, that
     /// error is its exit reason, which is more informative than `proof`.
     pub(super) fn end_failed(&self, id: MachineId, proof: EngineError) -> NodeError {
-        match (self.registry.claim(&id.to_string()), proof.kind) {
+        match (self.registry.claim(id), proof.kind) {
             (Ok(id), ErrorKind::Ended(reason)) => {
                 self.reap_claimed(id, Ended { reason, detail: proof.message.clone() });
                 proof.into()

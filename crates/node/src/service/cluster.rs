@@ -35,7 +35,7 @@ impl Service {
         let size = match &spec.from {
             ForkFrom::Guest(_, class) => Some((class.memory().bytes(), class.vcpu_count())),
             ForkFrom::Image(given) => of_image(given),
-            ForkFrom::Machine(given) => self.machines.registry.machine(given).ok().map(|machine| {
+            ForkFrom::Machine(id) => self.machines.registry.machine(*id).ok().map(|machine| {
                 (of_image(&machine.image.to_string()).map_or(0, |(bytes, _)| bytes), machine.class.vcpu_count())
             }),
             ForkFrom::Template(name) => self.images.named_image(name).map(size_of),

@@ -38,23 +38,21 @@ pub struct ForkSpec {
     /// The tenant that owns the image. With `None`, an image that this fork creates or opens belongs to the default tenant, and
     /// an image that already exists may belong to any tenant.
     pub tenant: Option<Tenant>,
-    /// Whether the children run job tasks.
-    pub is_task: bool,
     /// The children's labels, lifetime and network settings.
     pub settings: MachineSettings,
 }
 
-/// The guest, image or machine to fork from. IDs are unresolved strings, as the client sent them.
+/// The guest, image or machine to fork from.
 #[derive(Clone, Debug)]
 pub enum ForkFrom {
     /// A built-in guest, which is started and frozen first.
     Guest(Guest, Class),
-    /// An image in memory.
+    /// An image in memory, by its ID, ID suffix or digest.
     Image(String),
     /// The image of this name, which is loaded from the store if it is not in memory.
     Template(FullName),
     /// A running machine, which is frozen first and keeps running.
-    Machine(String),
+    Machine(MachineId),
     /// An image on other nodes. This node opens the image before the fork and keeps it open afterwards.
     Remote {
         /// The image's digest.
@@ -146,8 +144,9 @@ impl Service {
             }
             ForkFrom::Image(given) => Ok((self.images.find(given, spec.tenant.as_ref())?, None)),
             ForkFrom::Template(name) => Ok((self.images.template_image(name)?, None)),
-            ForkFrom::Machine(given) => {
-                let id = self.machines.registry.running_machine(given)?;
+            ForkFrom::Machine(id) => {
+                let id = *id;
+                self.machines.registry.running_machine(id)?;
                 if spec.settings.was.is_none() {
                     self.machines.check_copyable(id)?;
                 }

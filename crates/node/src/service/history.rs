@@ -17,7 +17,7 @@ use crate::guest::identity::{self, Fork};
 use crate::history::{Ancestor, Merged, difference, origin, sum, union, with_event, with_merge};
 use crate::lifecycle::{Step, transition};
 use crate::published::{Ports, Published};
-use crate::registry::{Machine, Origin};
+use crate::registry::{Machine, MachineGuard, Origin};
 use crate::settings::{MachineSettings, Record, lifetime};
 
 impl Machines {
@@ -52,9 +52,9 @@ impl Machines {
     /// Returns all that a machine keeps across a pause or a move, including its history.
     ///
     /// # Errors
-    /// [`NodeError`] if the ID is unknown or ambiguous.
-    pub fn full_record(&self, given: &str, tenant: Option<&Tenant>) -> Result<Record, NodeError> {
-        let machine = self.registry.machine(&self.id_of(given, tenant)?.to_string())?;
+    /// [`NodeError`] if the machine is unknown.
+    pub fn full_record(&self, id: MachineId) -> Result<Record, NodeError> {
+        let machine = self.registry.machine(id)?;
         Ok(Record { history: Some(self.history_of(&machine)), ..machine.record() })
     }
 
@@ -62,27 +62,26 @@ impl Machines {
     ///
     /// # Errors
     /// [`NodeError`] if the machine is not running.
-    pub fn add_event(&self, event: Event, effects: &[Effect]) -> Result<(), NodeError> {
+    pub fn add_event(&self, guard: &MachineGuard, event: Event, effects: &[Effect]) -> Result<(), NodeError> {
         // The machine's own effects are counted by its worker.
         let others: Vec<Effect> = effects.iter().filter(|effect| effect.machine != event.machine).cloned().collect();
-        let changed = self.registry.change(&event.machine.to_string(), |machine| {
+        self.registry.change(guard, |machine| {
             let effects = union(&machine.history.effects, &others);
             machine.history = Arc::new(History { effects, ..with_event(&machine.history, event) });
-        });
-        changed.map(drop)
+        })
     }
 
     /// Like [`Self::add_event`], for a merge that moves the common ancestor.
     ///
     /// # Errors
     /// [`NodeError`] if the machine is not running.
-    pub fn add_merge(&self, event: Event, effects: &[Effect], merged: Merged) -> Result<(), NodeError> {
+    pub fn add_merge(&self, guard: &MachineGuard, event: Event, effects: &[Effect], merged: Merged) -> Result<(), NodeError> {
         // The ID is compared with those of the machine's branches and checkpoints, so it comes from this node's clock.
         let event = Event { id: Uuid::now_v7(), ..event };
-        self.registry.change(&event.machine.to_string(), |machine| {
+        self.registry.change(guard, |machine| {
             machine.history = Arc::new(with_merge(&machine.history, event.id, merged));
         })?;
-        self.add_event(event, effects)
+        self.add_event(guard, event, effects)
     }
 
     /// Returns the running machine that has this address in the guest network.
@@ -104,12 +103,13 @@ impl Machines {
     ///
     /// # Errors
     /// [`NodeError`] if the machine is not running, or a port is in use.
-    pub fn set_published(&self, id: MachineId, ports: &[Ports]) -> Result<(), NodeError> {
+    pub fn set_published(&self, guard: &MachineGuard, ports: &[Ports]) -> Result<(), NodeError> {
+        let id = guard.id();
         if self.known(id).is_some_and(|machine| machine.published.iter().map(Published::ports).eq(ports.iter().copied())) {
             return Ok(());
         }
         let published = self.open_ports(id, ports)?;
-        self.registry.change(&id.to_string(), |machine| machine.published = published).map(drop)
+        self.registry.change(guard, |machine| machine.published = published)
     }
 }
 
@@ -138,52 +138,77 @@ impl Service {
     ///
     /// # Errors
     /// Those of [`Self::take_over`].
-    pub fn adopt(&self, old: &Machine, successor: &Machine, copy: Option<MachineId>, event: Event) -> Result<(), NodeError> {
+    pub fn adopt(
+        &self,
+        guard: &MachineGuard,
+        old: &Machine,
+        successor: &Machine,
+        copy: Option<MachineId>,
+        event: Event,
+    ) -> Result<(), NodeError> {
         let (id, child, traffic) = (old.forked.id, successor.forked.id, self.machines.traffic_of(successor));
         let own = sum(&successor.history.effects, &difference(&traffic, &successor.recorded_traffic));
         let effects = union(&own, &self.machines.history_of(old).effects);
         let history = History { effects, ..with_event(&successor.history, event) };
         let Some(copy) = copy else {
             let recorded = traffic.into_iter().map(|effect| Effect { machine: id, ..effect }).collect();
-            return self.replace(old, child, history, recorded);
+            return self.replace(guard, old, child, history, recorded);
         };
-        self.take_over(old, copy, history).inspect_err(|_| _ = self.leave(copy))?;
-        if let Ok(child) = self.machines.registry.claim(&child.to_string()) {
+
+        // A child that has been killed must not live on in its copy.
+        self.machines.registry.running_machine(child).inspect_err(|_| _ = self.discard(copy))?;
+        self.take_over(guard, old, copy, history)?;
+
+        if let Ok(child) = self.machines.registry.claim(child) {
             self.machines.end_claimed(child, &format!("it continues as {id}"))?;
         }
         self.machines.registry.forget_ended(child);
         Ok(())
     }
 
-    /// Kills a machine if it runs, and gives `successor` its ID, labels, lifetime, ports and access tokens. `old` is its entry from
+    /// Kills a machine if it runs, and gives `successor` its ID, name, terms, ports and access tokens. `old` is its entry from
     /// the start of the operation. The machine is *replacing* until the caller finishes its [`Transition`](super::Transition).
     ///
     /// # Errors
-    /// [`NodeError`] if `successor` is not running, or the machine has been killed since.
-    pub fn take_over(&self, old: &Machine, successor: MachineId, history: History) -> Result<(), NodeError> {
-        self.replace(old, successor, history, Arc::default())
+    /// [`NodeError`] if `successor` is not running, or the machine has been killed since. `successor` is then discarded.
+    pub fn take_over(
+        &self,
+        guard: &MachineGuard,
+        old: &Machine,
+        successor: MachineId,
+        history: History,
+    ) -> Result<(), NodeError> {
+        self.replace(guard, old, successor, history, Arc::default()).inspect_err(|_| _ = self.discard(successor))
     }
 
     /// Like [`Self::take_over`], for a machine that no node has.
     ///
     /// # Errors
     /// [`NodeError`] if `successor` is not running.
-    pub fn restore(&self, old: &Record, successor: MachineId, history: History) -> Result<(), NodeError> {
-        self.rename(old, None, successor, history, Arc::default())
+    pub fn restore(&self, guard: &MachineGuard, old: &Record, successor: MachineId, history: History) -> Result<(), NodeError> {
+        self.rename(guard, old, None, successor, history, Arc::default()).inspect_err(|_| _ = self.discard(successor))
     }
 
-    fn replace(&self, old: &Machine, successor: MachineId, history: History, recorded: Arc<[Effect]>) -> Result<(), NodeError> {
+    fn replace(
+        &self,
+        guard: &MachineGuard,
+        old: &Machine,
+        successor: MachineId,
+        history: History,
+        recorded: Arc<[Effect]>,
+    ) -> Result<(), NodeError> {
         let id = old.forked.id;
-        self.machines.registry.running_machine(&successor.to_string())?;
-        if self.leave(id) == Some(Reason::Killed) && old.is_live() {
+        self.machines.registry.running_machine(successor)?;
+        if self.leave(guard) == Some(Reason::Killed) && old.is_live() {
             return Err(NodeError::Ended { id: id.to_string(), reason: Reason::Killed, detail: "killed meanwhile".to_owned() });
         }
-        self.rename(&old.record(), old.is_live().then_some(old), successor, history, recorded)
+        self.rename(guard, &old.record(), old.is_live().then_some(old), successor, history, recorded)
     }
 
     /// Gives `successor` an unused ID and its terms. `live` is the entry that had them, if it was running until now.
     fn rename(
         &self,
+        guard: &MachineGuard,
         old: &Record,
         live: Option<&Machine>,
         successor: MachineId,
@@ -199,7 +224,7 @@ impl Service {
             None => lifetime(old.terms.lifetime_ms)?.map(|lifetime| began + lifetime),
         };
         let mut link = None;
-        machines.registry.rename(successor, id, |machine| {
+        machines.registry.rename(successor, guard, |machine| {
             if machine.lifecycle != Lifecycle::Replacing {
                 machine.lifecycle = transition(machine.lifecycle, Step::Replace)?;
             }
@@ -210,6 +235,7 @@ impl Service {
             (terms.lifetime_ms, terms.at_end) = (old.terms.lifetime_ms, old.terms.at_end);
             (machine.secret, machine.parent) = (old.secret.clone(), old.parent);
             machine.published = live.map(|live| Arc::clone(&live.published)).unwrap_or_default();
+            machine.name.clone_from(&old.name);
             machine.offline_egress.clone_from(&old.offline_egress);
             machine.created = UNIX_EPOCH + Duration::from_millis(old.created_unix_ms);
             (machine.ends, machine.is_due) = (ends, false);
@@ -220,7 +246,7 @@ impl Service {
         })?;
         machines.accounts().remove(successor);
         if live.is_none()
-            && let Err(error) = MachineSettings::new(old.terms.clone()).and_then(|of| machines.set_published(id, &of.ports))
+            && let Err(error) = MachineSettings::new(old.terms.clone()).and_then(|of| machines.set_published(guard, &of.ports))
         {
             tracing::warn!(machine = %id, %error, "cannot publish ports again");
         }

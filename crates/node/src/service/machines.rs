@@ -22,7 +22,7 @@ use crate::engine::{Ended, Engine, EngineError, ErrorKind, Residency, Usage};
 use crate::error::NodeError;
 use crate::metrics;
 use crate::nat::Rules;
-use crate::registry::{Machine, Registry};
+use crate::registry::{Machine, MachineGuard, Registry};
 
 /// Bytes of console output kept for each ended machine. For 10,000 ended machines this adds up to 40 MiB.
 const ENDED_CONSOLE_BYTES: usize = 4096;
@@ -128,16 +128,29 @@ impl Machines {
                 check_count(ids.len() as u64)?;
                 for given in ids {
                     let named = self.registry.machine_id(given, tenant);
-                    match named.and_then(|id| self.registry.claim(&id.to_string())) {
+                    match named.and_then(|id| self.registry.claim(id)) {
                         Ok(id) => claimed.push(id),
                         Err(error) => failures.push((given.clone(), error)),
                     }
                 }
             }
         }
+        self.kill_claimed(&claimed, failures)
+    }
+
+    /// Kills one machine.
+    ///
+    /// # Errors
+    /// [`NodeError`] if the machine is not running, or cannot be killed.
+    pub fn kill_one(&self, id: MachineId) -> Result<(), NodeError> {
+        self.kill_claimed(&[self.registry.claim(id)?], Vec::new()).map(drop)
+    }
+
+    /// Flushes the volumes of claimed machines, and kills them. `failures` has the machines that could not be claimed.
+    fn kill_claimed(&self, claimed: &[MachineId], mut failures: Vec<(String, NodeError)>) -> Result<Killed, NodeError> {
         let mut killed = Vec::with_capacity(claimed.len());
-        let mut unflushed = self.flush_volumes_of(&claimed);
-        for (id, outcome) in claimed.iter().zip(in_parallel(&claimed, |id| self.end_claimed(*id, "killed on request"))) {
+        let mut unflushed = self.flush_volumes_of(claimed);
+        for (id, outcome) in claimed.iter().zip(in_parallel(claimed, |id| self.end_claimed(*id, "killed on request"))) {
             match outcome.and_then(|()| unflushed.remove(id).map_or(Ok(()), |error| Err(error.into()))) {
                 Ok(()) => killed.push(*id),
                 Err(error) => failures.push((id.to_string(), error)),
@@ -170,10 +183,9 @@ impl Machines {
     /// Returns a machine with its resource usage and console output.
     ///
     /// # Errors
-    /// [`NodeError`] if the ID is unknown or ambiguous.
-    pub fn machine(&self, given: &str) -> Result<MachineView, NodeError> {
-        let machine = self.registry.machine(given)?;
-        let id = machine.forked.id;
+    /// [`NodeError`] if the machine is unknown.
+    pub fn machine(&self, id: MachineId) -> Result<MachineView, NodeError> {
+        let machine = self.registry.machine(id)?;
         if let Some(exit) = &machine.exit {
             let (console, console_dropped_bytes) = (exit.console.to_vec(), exit.console_dropped_bytes);
             return Ok(MachineView { machine, usage: None, console, console_dropped_bytes, residency: None });
@@ -184,7 +196,7 @@ impl Machines {
             usage.inspect_err(|error| tracing::debug!(machine = %id, %error, "cannot query the machine's resource usage")).ok();
         let (console, console_dropped_bytes) = self.engine.console(id).unwrap_or_default();
         let residency = residency_of(&*self.engine, machine.image);
-        let machine = self.registry.machine(&id.to_string())?;
+        let machine = self.registry.machine(id)?;
         Ok(MachineView { machine, usage, console, console_dropped_bytes, residency })
     }
 
@@ -193,43 +205,49 @@ impl Machines {
     /// # Errors
     /// [`NodeError`] if there is no such machine, or a command has no reply.
     #[cfg(feature = "bench")]
-    pub fn probe(&self, given: &str, commands: &[vm::probe::Command]) -> Result<Vec<crate::engine::Probed>, NodeError> {
-        Ok(self.engine.probe(self.registry.running_machine(given)?, commands)?)
+    pub fn probe(&self, id: MachineId, commands: &[vm::probe::Command]) -> Result<Vec<crate::engine::Probed>, NodeError> {
+        self.registry.running_machine(id)?;
+        Ok(self.engine.probe(id, commands)?)
     }
 
     /// Sets a running machine's lifetime, counted from now. With `None`, it runs until it is killed.
     ///
     /// # Errors
     /// [`NodeError`] if there is no such machine.
-    pub fn set_lifetime(&self, given: &str, lifetime: Option<Duration>) -> Result<MachineId, NodeError> {
-        self.registry.set_lifetime(given, lifetime)
+    pub fn set_lifetime(&self, guard: &MachineGuard, lifetime: Option<Duration>) -> Result<(), NodeError> {
+        self.registry.set_lifetime(guard, lifetime)
     }
 
     /// Replaces a running machine's egress rules.
     ///
     /// # Errors
     /// [`NodeError`] if the rules are invalid or cannot be applied. The previous rules stay in effect.
-    pub fn set_egress(&self, id: MachineId, egress: Egress) -> Result<(), NodeError> {
-        let (given, rules) = (id.to_string(), Rules::of(&egress)?);
-        self.registry.running_machine(&given)?;
-        let machine = self.registry.machine(&given)?;
-        let (link, rules) =
-            (machine.readiness.and_then(|readiness| readiness.link), self.with_interception(rules, &machine.tenant));
+    pub fn set_egress(&self, guard: &MachineGuard, egress: Egress) -> Result<(), NodeError> {
+        let rules = Rules::of(&egress)?;
+        let machine = self.registry.running_machine(guard.id())?;
+        let rules = self.with_interception(rules, &machine.tenant);
+        let link = machine.readiness.and_then(|readiness| readiness.link);
         let (nat, link) = self.engine.nat().zip(link).ok_or(NodeError::NoNat)?;
+
         nat.set(link.guest, &rules).map_err(EngineError::from)?;
-        self.install_authority(&[id], &rules);
-        self.registry.change(&given, |machine| Arc::make_mut(&mut machine.terms).egress = Some(egress)).map(drop)
+        self.install_authority(&[guard.id()], &rules);
+        self.registry.change(guard, |machine| Arc::make_mut(&mut machine.terms).egress = Some(egress))
+    }
+
+    /// Waits until no other operation may change a machine.
+    pub async fn guard(&self, id: MachineId) -> MachineGuard {
+        self.registry.guard(id).await
     }
 
     /// Returns a running or ended machine on this node.
     #[must_use]
     pub fn known(&self, id: MachineId) -> Option<Machine> {
-        self.registry.machine(&id.to_string()).ok()
+        self.registry.machine(id).ok()
     }
 
     /// Forgets a machine that has ended here, so that its ID can be used again.
-    pub fn forget_ended(&self, id: MachineId) {
-        self.registry.forget_ended(id);
+    pub fn forget_ended(&self, guard: &MachineGuard) {
+        self.registry.forget_ended(guard.id());
     }
 
     fn end_overdue(self: &Arc<Self>) {
@@ -283,12 +301,10 @@ impl Machines {
     ///
     /// # Errors
     /// [`NodeError`] if there is no such machine, it has no agent, or it has no identity yet.
-    pub fn connect(&self, given: &str) -> Result<UnixStream, NodeError> {
-        let id = self.registry.running_machine(given)?;
+    pub fn connect(&self, id: MachineId) -> Result<UnixStream, NodeError> {
         // Refuse clients until the guest has applied its new identity. A machine without an agent skips this check, because the
         // engine rejects the connection anyway.
-        let machine = self.registry.machine(&id.to_string())?;
-        if machine.is_starting() {
+        if self.registry.running_machine(id)?.is_starting() {
             return Err(NodeError::NotReady { id: id.to_string() });
         }
         Ok(self.engine.connect(id)?)

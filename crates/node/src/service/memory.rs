@@ -264,10 +264,9 @@ impl Machines {
     ///
     /// # Errors
     /// [`NodeError`] if the machine is not running, or the disk is full or fails.
-    pub fn page_out_now(&self, given: &str) -> Result<(), NodeError> {
-        let id = self.registry.running_machine(given)?;
+    pub fn page_out_now(&self, id: MachineId) -> Result<(), NodeError> {
         // A busy guest writes pages again, so the work is bounded by its size.
-        let mut left_bytes = self.registry.machine(given)?.class.memory().bytes();
+        let mut left_bytes = self.registry.running_machine(id)?.class.memory().bytes();
         loop {
             let freed_bytes = self.page_out_part(id, true)?;
             left_bytes = left_bytes.saturating_sub(freed_bytes);
@@ -346,7 +345,7 @@ impl Machines {
         let victims = self.accounts().victims(excess_bytes, spared);
         for (id, machine) in victims {
             // Skip machines that are already being killed.
-            let Ok(id) = self.registry.claim(&id.to_string()) else { continue };
+            let Ok(id) = self.registry.claim(id) else { continue };
             let hint = if machine.is_task {
                 "; give the job that much memory with --memory-limit, or lower --max-parallel"
             } else {

@@ -11,7 +11,7 @@
 //! | `history` | histories, and one machine taking over the ID of another |
 //! | [`memory`] | the limit on the memory of machines and images |
 //! | [`pause`] | saving machines to disk: pause and snapshot |
-//! | `transition` | the guard of a pause, resume, move, rollback or adoption in progress |
+//! | `transition` | a pause, resume, move, rollback or adoption in progress |
 //! | [`volumes`] | mounting volumes, and flushing them before a kill |
 //! | `tenants` | resources, usage and events of tenants |
 //! | `interception` | making guests trust the CA of their secrets |

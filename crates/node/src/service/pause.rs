@@ -9,7 +9,7 @@ use types::{FullName, MachineId, Reason};
 use super::{ImageView, Service};
 use crate::error::NodeError;
 use crate::metrics;
-use crate::registry::{Image, Origin};
+use crate::registry::{Image, MachineGuard, Origin};
 
 impl Service {
     /// Saves a snapshot of a running machine under a name. The machine keeps running.
@@ -27,13 +27,15 @@ impl Service {
     ///
     /// # Errors
     /// [`NodeError`] if the machine cannot be stopped, frozen or saved.
-    pub fn stop_and_save(&self, id: MachineId) -> Result<ImageKey, NodeError> {
-        self.stop_vcpus(id)?;
+    pub fn stop_and_save(&self, guard: &MachineGuard) -> Result<ImageKey, NodeError> {
+        let id = guard.id();
+        self.stop_vcpus(guard)?;
         self.freeze_and_save(id, |key| names::paused(id, key)).map(|(_, key)| key)
     }
 
     fn freeze_and_save(&self, id: MachineId, name: impl Fn(&ImageKey) -> FullName) -> Result<(Image, ImageKey), NodeError> {
-        let (facts, freeze) = self.engine.freeze(self.machines.registry.running_machine(&id.to_string())?)?;
+        self.machines.registry.running_machine(id)?;
+        let (facts, freeze) = self.engine.freeze(id)?;
         metrics::frozen(&freeze);
         let image = self.images.register_image(facts, Origin::Machine(id), None);
         let save = || {
@@ -46,10 +48,15 @@ impl Service {
 
     /// Kills and unregisters a machine whose pause is complete. Returns the exit reason if something other than this call ended
     /// the machine.
-    pub fn leave(&self, id: MachineId) -> Option<Reason> {
+    pub fn leave(&self, guard: &MachineGuard) -> Option<Reason> {
+        self.discard(guard.id())
+    }
+
+    /// Like [`Self::leave`], for a child whose ID no client was given.
+    pub(super) fn discard(&self, id: MachineId) -> Option<Reason> {
         let mut was_killed_here = false;
         loop {
-            if let Ok(id) = self.machines.registry.claim(&id.to_string()) {
+            if let Ok(id) = self.machines.registry.claim(id) {
                 self.machines.registry.leave_silently(id);
                 was_killed_here = self.machines.end_claimed(id, "it was paused").is_ok();
             }

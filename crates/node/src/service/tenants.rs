@@ -43,7 +43,7 @@ impl Service {
         let of_source = || match &spec.from {
             ForkFrom::Template(name) => Some(name.tenant.clone()),
             ForkFrom::Image(given) => self.images.registry.image(given).ok().map(|image| image.facts.tenant),
-            ForkFrom::Machine(given) => self.machines.registry.machine(given).ok().map(|machine| machine.tenant),
+            ForkFrom::Machine(id) => self.machines.registry.machine(*id).ok().map(|machine| machine.tenant),
             ForkFrom::Guest(..) | ForkFrom::Remote { .. } => None,
         };
         spec.tenant.clone().or_else(of_source).unwrap_or_default()
@@ -56,7 +56,7 @@ impl Service {
     pub fn amounts_of(&self, spec: &ForkSpec) -> Result<Amounts, NodeError> {
         let class = match &spec.from {
             ForkFrom::Guest(_, class) => *class,
-            ForkFrom::Machine(given) => self.machines.registry.machine(given)?.class,
+            ForkFrom::Machine(id) => self.machines.registry.machine(*id)?.class,
             _ => self.origin_of(spec)?.0.facts.class,
         };
         let (memory_bytes, vcpus) = (class.memory().bytes(), class.vcpu_count().into());

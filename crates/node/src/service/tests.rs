@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::wire::Lifecycle;
+use futures_util::FutureExt;
 use types::{FullName, MachineId, MemorySize, Name, Reason};
 use vm::Class;
 
@@ -29,16 +30,7 @@ fn probe() -> ForkFrom {
 
 fn fork(service: &Service, from: ForkFrom, count: u64) -> Result<ForkReport, NodeError> {
     let settings = MachineSettings::default();
-    service.fork(&ForkSpec {
-        from,
-        count,
-        limit_bytes: None,
-        verify: false,
-        network: false,
-        tenant: None,
-        is_task: false,
-        settings,
-    })
+    service.fork(&ForkSpec { from, count, limit_bytes: None, verify: false, network: false, tenant: None, settings })
 }
 
 fn first_child(report: &ForkReport) -> MachineId {
@@ -49,7 +41,7 @@ fn first_child(report: &ForkReport) -> MachineId {
 fn images_of_killed_branches_are_freed_and_saved_ones_stay() {
     let (service, _data) = service("");
     let parent = first_child(&fork(&service, probe(), 1).unwrap());
-    let branches = [(); 3].map(|()| fork(&service, ForkFrom::Machine(parent.to_string()), 1).unwrap());
+    let branches = [(); 3].map(|()| fork(&service, ForkFrom::Machine(parent), 1).unwrap());
     let [saved, forked_again, left] = branches.each_ref().map(|branch| branch.image.facts.id.to_string());
     service.images().save(&saved, &Name::parse("kept").unwrap()).unwrap();
     let kill = |report: &ForkReport| service.machines().kill(&[first_child(report).to_string()], false, None).unwrap();
@@ -89,7 +81,7 @@ fn machines_that_grow_past_the_memory_limit_are_killed_with_a_reason() {
     let survivor = machines.all().into_iter().find(|machine| machine.is_live()).unwrap().forked.id;
     let refusals = [
         fork(&service, probe(), 9).map(drop),
-        fork(&service, ForkFrom::Machine(survivor.to_string()), 1).map(drop),
+        fork(&service, ForkFrom::Machine(survivor), 1).map(drop),
         service.admit_snapshot(survivor),
     ];
     for refused in refusals.map(Result::unwrap_err) {
@@ -132,10 +124,11 @@ fn dropped_transition_restarts_its_machine_unless_it_is_fenced() {
     let (service, _data) = service("machine_mib=1");
     let id = first_child(&fork(&service, probe(), 1).unwrap());
     let state = || service.machines().known(id).map(|machine| (machine.lifecycle, machine.is_stopped)).unwrap();
+    let guard = service.machines().guard(id).now_or_never().unwrap();
     let stopped = |step| {
-        let transition = service.begin(id, step).unwrap();
+        let transition = service.begin(&guard, step).unwrap();
         // The fake engine has no vCPUs, but even a failed attempt to stop them is undone.
-        service.stop_vcpus(id).unwrap_err();
+        service.stop_vcpus(&guard).unwrap_err();
         transition
     };
     for (step, lifecycle) in

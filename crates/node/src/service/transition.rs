@@ -1,13 +1,12 @@
-//! The guard of a pause, resume, move, rollback or adoption in progress.
+//! A pause, resume, move, rollback or adoption in progress.
 
 use std::sync::Arc;
-
-use types::MachineId;
 
 use super::Service;
 use super::machines::Machines;
 use crate::error::NodeError;
 use crate::lifecycle::Step;
+use crate::registry::MachineGuard;
 
 /// An operation in progress on a machine. Dropping it cancels the operation, unless it is fenced.
 ///
@@ -15,37 +14,37 @@ use crate::lifecycle::Step;
 #[must_use = "dropping a transition cancels it"]
 pub struct Transition {
     machines: Arc<Machines>,
-    id: MachineId,
+    guard: MachineGuard,
     cancels_on_drop: bool,
 }
 
 impl Service {
-    /// Begins an operation on a machine. The caller must keep other operations waiting until the result is dropped.
+    /// Begins an operation on a machine. The machine stays locked at least until the result is dropped.
     ///
     /// # Errors
     /// [`NodeError`] if the machine is unknown, or its state does not allow the step.
-    pub fn begin(&self, id: MachineId, step: Step) -> Result<Transition, NodeError> {
-        self.machines.registry.advance(id, step)?;
-        Ok(self.begin_arrival(id))
+    pub fn begin(&self, guard: &MachineGuard, step: Step) -> Result<Transition, NodeError> {
+        self.machines.registry.advance(guard, step)?;
+        Ok(self.begin_arrival(guard))
     }
 
     /// Like [`Self::begin`], for a machine that is not on this node yet, and will be registered in the middle of its operation.
-    pub fn begin_arrival(&self, id: MachineId) -> Transition {
-        Transition { machines: Arc::clone(&self.machines), id, cancels_on_drop: true }
+    pub fn begin_arrival(&self, guard: &MachineGuard) -> Transition {
+        Transition { machines: Arc::clone(&self.machines), guard: guard.clone(), cancels_on_drop: true }
     }
 
     /// Stops the vCPUs of a machine that is in a [`Transition`], until that returns it to *running*.
     ///
     /// # Errors
     /// [`NodeError`] if the machine has ended or cannot be stopped.
-    pub fn stop_vcpus(&self, id: MachineId) -> Result<(), NodeError> {
-        self.machines.registry.change(&id.to_string(), |machine| machine.is_stopped = true)?;
-        Ok(self.engine.set_running(id, false)?)
+    pub fn stop_vcpus(&self, guard: &MachineGuard) -> Result<(), NodeError> {
+        self.machines.registry.change(guard, |machine| machine.is_stopped = true)?;
+        Ok(self.engine.set_running(guard.id(), false)?)
     }
 }
 
 impl Transition {
-    /// Leaves the machine stopped if this guard is dropped. From now on the cluster may let another node run the machine, so only
+    /// Leaves the machine stopped if the transition is dropped. From now on the cluster may let another node run the machine, so only
     /// its decision may lead to [`Self::cancel`].
     pub fn fence(&mut self) {
         self.cancels_on_drop = false;
@@ -64,10 +63,10 @@ impl Transition {
     fn take_step(&mut self, step: Step) {
         self.cancels_on_drop = false;
         // The step fails if the machine has ended or left meanwhile, or has never arrived.
-        if self.machines.registry.advance(self.id, step) == Ok(true)
-            && let Err(error) = self.machines.engine.set_running(self.id, true)
+        if self.machines.registry.advance(&self.guard, step) == Ok(true)
+            && let Err(error) = self.machines.engine.set_running(self.guard.id(), true)
         {
-            tracing::debug!(machine = %self.id, %error, "cannot restart the machine; it has probably exited");
+            tracing::debug!(machine = %self.guard.id(), %error, "cannot restart the machine; it has probably exited");
         }
     }
 }

@@ -1,0 +1,52 @@
+//! The purpose of a machine.
+
+use std::fmt;
+
+/// The reason why a machine was started. Only the node's own services choose it; it is not part of any client's request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Purpose {
+    /// A user has asked for the machine.
+    #[default]
+    User,
+    /// Runs a task of a job. The cluster's scheduler accounts for its memory, not its node.
+    Task,
+    /// Runs steps of a build.
+    Build,
+    /// Gives the E2B gateway access to the files of a volume.
+    VolumeHelper,
+    /// Exists only so that a diff or a merge can read its files.
+    Inspection,
+}
+
+impl Purpose {
+    /// Returns whether the machine is a user's. Only those are paused, moved and rolled back; the node ends all others itself.
+    #[must_use]
+    pub fn is_user(self) -> bool {
+        self == Self::User
+    }
+
+    /// Returns whether the machine runs a task of a job.
+    #[must_use]
+    pub fn is_task(self) -> bool {
+        self == Self::Task
+    }
+
+    /// Returns whether the machine exists only so that its files can be read.
+    #[must_use]
+    pub fn is_inspection(self) -> bool {
+        self == Self::Inspection
+    }
+}
+
+/// Names the owner of the machine.
+impl fmt::Display for Purpose {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match self {
+            Self::User => "a user",
+            Self::Task => "a job",
+            Self::Build => "a build",
+            Self::VolumeHelper => "a request for the files of a volume",
+            Self::Inspection => "a diff or a merge",
+        })
+    }
+}
