@@ -576,3 +576,20 @@ pub(crate) async fn update_preserved(member: &Membership, change: impl FnOnce(&m
         tracing::warn!(%error, "cannot record the machines that are paused for a shutdown");
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn timeout_says_whether_the_pause_continues() {
+        let id = MachineId::from_uuid(uuid::Uuid::nil());
+        let never = std::future::pending::<Result<(), OperationError>>;
+
+        let not_begun = wait_for_outcome(id, wait_for_turn(id, never())).await.unwrap_err();
+        assert_eq!(not_begun.api_code(), ErrorCode::Busy, "{not_begun}");
+
+        let begun = wait_for_outcome(id, never()).await.unwrap_err();
+        assert_eq!(begun.api_code(), ErrorCode::OutcomeUnknown, "{begun}");
+    }
+}

@@ -127,7 +127,7 @@ impl OperationError {
             Self::Cluster(error) => error.remedy(),
             Self::Peer(error) => error.remedy(),
             Self::Service(error) => error.remedy().to_owned(),
-            Self::Invalid(_) => "see GET /v1/openapi.json for the parameters of each route".to_owned(),
+            Self::Invalid(_) => "correct the request; see the command's --help, or for HTTP, GET /v1/openapi.json".to_owned(),
             Self::Other(.., remedy) => remedy.clone(),
             Self::Elsewhere(failure) => failure.remedy.clone(),
         }

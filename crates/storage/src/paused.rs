@@ -168,7 +168,9 @@ pub fn entry(state: &State, id: MachineId) -> Result<Arc<Paused>, ClusterError> 
 
 /// Decodes the settings and the history of a paused machine.
 pub fn record_of(paused: &Paused) -> Result<Record, OperationError> {
-    let newer =
-        |_| OperationError::Invalid("the machine was paused by a newer version of farfork than this node runs".to_owned());
+    let newer = |_| {
+        let message = "the machine was paused by a newer version of farfork than this node runs";
+        OperationError::new(api::ErrorCode::BadRequest, message, "upgrade this node")
+    };
     serde_json::from_str(paused.record.expose()).map_err(newer)
 }

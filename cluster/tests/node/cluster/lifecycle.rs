@@ -114,3 +114,22 @@ fn lost_machine_is_rolled_back_only_when_its_node_has_restarted() {
     assert_eq!(cluster.node(0).json(&["rollback", &id])["checkpoint"]["id"], checkpoint);
     assert_runs_once(cluster.node(0), &id);
 }
+
+#[test]
+fn lost_machine_returns_with_its_latest_lifetime() {
+    let mut cluster = Cluster::new("lost-lifetime", 1, 1);
+    let node = cluster.node(0);
+    let id = machine(node);
+    node.json(&["checkpoint", &id]);
+    let newest = node.json(&["checkpoint", &id]);
+    node.json(&["lifetime", &id, "none"]);
+    node.json(&["checkpoint", "--remove", newest["id"].as_str().unwrap()]);
+
+    cluster.crash(0);
+    cluster.start(0);
+    let node = cluster.node(0);
+    eventually("the machine is rolled back", || node.cli(&["rollback", &id]).code == Some(0));
+
+    let machine = shown(node, &id);
+    assert!(machine["lifecycle"] == "running" && machine["ends_unix_ms"].is_null(), "{machine}");
+}

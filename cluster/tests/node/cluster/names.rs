@@ -131,8 +131,6 @@ fn names_belong_to_tenants_and_are_validated() {
         let request = json!({"from": {"guest": "probe"}, "name": name, "count": count});
         node.http("POST", "/v1/forks", request.to_string().as_bytes()).refused(400, code);
     }
-    let by_label = json!({"from": {"guest": "probe"}, "terms": {"labels": {"farfork.name": "a"}}});
-    node.http("POST", "/v1/forks", by_label.to_string().as_bytes()).refused(400, "BAD_REQUEST");
     assert_eq!(fork(&node, &["--name", "cafe"]).code, Some(2));
     assert_eq!((node.cli(&["rm", "b"]).code, node.cli(&["rm", "-f", "b", "a"]).code), (Some(4), Some(0)));
     assert_eq!(node.machines().len(), 1);
@@ -140,14 +138,53 @@ fn names_belong_to_tenants_and_are_validated() {
 
 #[test]
 fn real_adoption_does_not_take_a_name_that_is_in_use_again() {
-    let cluster = Cluster::new("adopt-name", 1, 1);
+    let cluster = Cluster::new("adopt-name", 2, 1);
     let node = cluster.node(0);
     let id = named(node, "web");
-    let child = ids(&node.json(&["branch", "web"])["children"]).remove(0);
+    let child = ids(&node.json(&["branch", "web", "--on", "node-1"])["children"]).remove(0);
     node.json(&["kill", "web"]);
     let newer = named(node, "web");
     assert_eq!(node.cli(&["adopt", &child, "--as", &id, "--output", "json"]).error_code(), "NAME_TAKEN");
+    let history = node.json(&["log", &child]);
+    assert!(history["events"].as_array().unwrap().iter().all(|event| event["kind"] != "move"), "{history}");
+
     node.json(&["kill", &newer]);
     node.json(&["adopt", &child, "--as", &id]);
     assert_eq!(id_of(node, "web"), id);
+}
+
+#[test]
+fn no_label_sets_a_name_or_a_purpose() {
+    let node = Node::start("");
+    let parent = named(&node, "parent");
+
+    for label in ["farfork.name", "farfork.build", "farfork.volume-helper", "farfork.diff"] {
+        let argument = format!("{label}=x");
+        let forked = fork(&node, &["--label", &argument]);
+        let branched = node.cli(&["branch", &parent, "--label", &argument, "--output", "json"]);
+        for refused in [forked, branched] {
+            assert!(refused.error_code() == "BAD_REQUEST" && refused.err.contains(label), "{refused:?}");
+        }
+    }
+
+    let by_field = json!({"from": {"guest": "probe"}, "child_purpose": "Build"});
+    assert_eq!(node.http("POST", "/v1/forks", by_field.to_string().as_bytes()).status, 400);
+    assert_eq!(node.machines(), [parent]);
+}
+
+#[test]
+fn name_that_exists_twice_is_refused_with_both_ids() {
+    let cluster = Cluster::with_fakes("name-twice", 2, 1);
+    let node = cluster.node(0);
+    let older = named(cluster.node(1), "web");
+
+    cluster.signal(1, Signal::STOP);
+    eventually("the name is free", || fork(node, &["--name", "web"]).code == Some(0));
+    let newer = id_of(node, "web");
+    cluster.signal(1, Signal::CONT);
+
+    eventually("the advice is to use one of the IDs", || {
+        let advice = node.cli(&["show", "web"]).err;
+        advice.contains(&older) && advice.contains(&newer) && advice.contains("use one of their IDs")
+    });
 }

@@ -81,8 +81,11 @@ fn last_replacement(history: &History) -> Option<Uuid> {
 }
 
 fn check_tenants(one: &Side, other: &Side) -> Result<(), OperationError> {
-    let different = || OperationError::Invalid(format!("{} and {} belong to different tenants", one.given, other.given));
-    if one.tenant == other.tenant { Ok(()) } else { Err(different()) }
+    if one.tenant == other.tenant {
+        return Ok(());
+    }
+    let message = format!("{} and {} belong to different tenants", one.given, other.given);
+    Err(OperationError::new(ErrorCode::BadRequest, message, "choose two sides of one tenant"))
 }
 
 fn timed_out() -> OperationError {
@@ -142,7 +145,8 @@ impl Merges {
                 (new.at(origin), history::effects_since_origin(own))
             }
             (None, None) => {
-                return Err(OperationError::Invalid(format!("template {} has no parent: name both sides", new.given)));
+                let message = format!("template {} has no parent: name both sides", new.given);
+                return Err(OperationError::new(ErrorCode::BadRequest, message, "farfork diff OLD NEW"));
             }
         };
         check_tenants(&old, &new)?;

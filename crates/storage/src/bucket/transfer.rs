@@ -152,7 +152,14 @@ impl Transfers {
             tracing::warn!(item = %entry.item, "not adopted from the bucket, which lacks a volume that it has mounted");
             return Ok(());
         }
-        let invalid = || OperationError::Invalid(format!("the bucket has an invalid record of {}", entry.item));
+        let invalid = || {
+            let message = format!("the bucket has an invalid record of {}", entry.item);
+            OperationError::new(
+                api::ErrorCode::BadRequest,
+                message,
+                "if a newer version of farfork wrote it, upgrade this node",
+            )
+        };
         match subject {
             Subject::Template(name) if is_tag => {
                 self.member.propose(Some(once), Command::PutTemplate { tenant, name, digest: entry.image }).await?;
