@@ -41,6 +41,15 @@ impl Builds {
         Ok(removed)
     }
 
+    /// Returns the size of a tenant's downloaded layers and cache mounts on this node.
+    #[must_use]
+    pub fn cached_file_bytes(&self, tenant: &Tenant) -> u64 {
+        let Ok(settings) = self.build_settings() else { return 0 };
+        let directory = settings.directory.join(tenant.to_string());
+        let entries = [LAYERS, MOUNTS].into_iter().filter_map(|part| fs::read_dir(directory.join(part)).ok()).flatten();
+        entries.filter_map(|entry| Some(entry.ok()?.metadata().ok()?.len())).sum()
+    }
+
     /// Prunes what this node's builds have not used for long, until the runtime shuts down. If the store is short of space, only
     /// what a running build may need is kept.
     pub(crate) async fn prune_unused_builds(self: Arc<Self>) {

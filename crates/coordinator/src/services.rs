@@ -132,7 +132,7 @@ impl Services {
         let merges = Merges::new(&local, &quotas, &templates, &images, &histories, &checkpoints, &inspector);
         let history_requests = HistoryRequests::new(&local, &moves, &rollbacks, &inspector, &merges);
         let builds = Builds::new(&local, &quotas, &files, &templates, &tags, &volumes, &locator, &forks, &machines);
-        let jobs = Jobs::new(&local, &templates);
+        let jobs = Jobs::new(&local, &quotas, &templates);
         let shutdown = Shutdown::new(&local, &pauses, &moves, {
             let jobs = Arc::clone(&jobs);
             move |state| jobs.runner().is_ok_and(|runner| runner.has_unrecorded_outputs(state))

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use builds::Builds;
 use catalog::Executor;
-use control::state::Resources;
+use control::state::{Resources, Work};
 use futures_util::future::BoxFuture;
 use identity::{Identity, Trust};
 use jobs::JobRunner;
@@ -107,7 +108,7 @@ impl Services {
             }
         });
         let volumes = self.volumes.start_volumes(member, executor);
-        let accounts = self.quotas.start_accounts(member, output_bytes(Arc::clone(member), Arc::clone(&outputs)));
+        let accounts = self.quotas.start_accounts(member, file_bytes(Arc::clone(member), Arc::clone(&outputs), &self.builds));
         let runner = self.jobs.set_runner(JobRunner::begin(outputs, host, member, (volumes, accounts)));
         self.local.set_member(Arc::clone(member));
         supervise("expired machines", &self.pauses, Pauses::pause_expired);
@@ -132,9 +133,17 @@ impl Services {
     }
 }
 
-fn output_bytes(member: Arc<Membership>, outputs: Arc<Store>) -> tenants::accounts::OutputBytes {
+fn file_bytes(member: Arc<Membership>, outputs: Arc<Store>, builds: &Arc<Builds>) -> tenants::accounts::FileBytes {
+    // The builds own the quotas, which own this function.
+    let builds = Arc::downgrade(builds);
     Box::new(move |tenant: &Tenant| {
         let state = member.consensus.stale();
-        outputs.bytes_of(|job| state.jobs.get(job).is_some_and(|of| of.spec.image.tenant == *tenant))
+        let output_bytes = outputs.bytes_of(|job| state.jobs.get(job).is_some_and(|of| of.spec.image.tenant == *tenant));
+
+        let jobs = state.jobs.values().filter(|job| job.spec.image.tenant == *tenant);
+        let payloads = jobs.filter_map(|job| if let Work::Kept(digest) = &job.spec.work { Some(*digest) } else { None });
+        let payload_bytes = outputs.payload_bytes(&payloads.collect());
+
+        output_bytes + payload_bytes + builds.upgrade().map_or(0, |builds| builds.cached_file_bytes(tenant))
     })
 }

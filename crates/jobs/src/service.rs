@@ -23,6 +23,7 @@ use membership::{ClusterError, LocalNode, Membership, OperationError, peers};
 use node::{MachineSettings, NodeError, ShortId};
 use storage::templates::Templates;
 use storage::volumes::resolve_for_job;
+use tenants::quotas::Quotas;
 use tokio::time::Instant;
 use types::{Digest, FullName, Guard, NodeId};
 
@@ -130,6 +131,7 @@ const LOG_TIMEOUT: Duration = Duration::from_secs(3);
 /// Operations on jobs.
 pub struct Jobs {
     pub(crate) local: Arc<LocalNode>,
+    quotas: Arc<Quotas>,
     pub(crate) templates: Arc<Templates>,
     pub(crate) runner: OnceLock<JobRunner>,
 }
@@ -137,16 +139,16 @@ pub struct Jobs {
 impl Jobs {
     /// Creates the service.
     #[must_use]
-    pub fn new(local: &Arc<LocalNode>, templates: &Arc<Templates>) -> Arc<Self> {
-        Arc::new(Self { local: local.clone(), templates: templates.clone(), runner: OnceLock::new() })
+    pub fn new(local: &Arc<LocalNode>, quotas: &Arc<Quotas>, templates: &Arc<Templates>) -> Arc<Self> {
+        Arc::new(Self { local: local.clone(), quotas: quotas.clone(), templates: templates.clone(), runner: OnceLock::new() })
     }
 
     /// Submits a job, and returns once a majority of the voters has persisted it. Submitting again with the same idempotency
     /// key returns the same job.
     ///
     /// # Errors
-    /// Fails if the request is invalid, if its template is unknown or damaged, if the key belongs to a different request, or
-    /// without a quorum.
+    /// Fails if the request is invalid, if its template is unknown or damaged, if the key belongs to a different request, if
+    /// the tenant may store no more, or without a quorum.
     pub async fn submit(&self, mut submission: Submission) -> Result<JobAnswer, OperationError> {
         let (member, jobs, id) = (self.local.member()?, self.runner()?, submission.id);
         let state = if Guard::Majority.stands() { member.read().await? } else { member.consensus.stale() };
@@ -163,6 +165,7 @@ impl Jobs {
         let image = ImageKey { tenant: submission.template.tenant.clone(), digest };
         let child = control::place::needs_of_child(&state, &image);
         check_numbers(&submission.request)?;
+        self.quotas.check_storage_quota(&image.tenant).await?;
         resolve_for_job(&state, &image.tenant, &mut submission.request.volumes)?;
         // Encode the payload on another thread: a large payload takes long enough to block the async runtime.
         let cluster = Arc::clone(&state);

@@ -267,6 +267,7 @@ impl Checkpoints {
                 return Ok(());
             }
             if known.is_none() {
+                self.quotas.check_storage_quota(&tenant).await?;
                 self.local.until_settled(machine.image).await?;
                 let named = name.clone();
                 let making = self.templates.make_image(&name, move |service| {

@@ -18,7 +18,7 @@ use node::guest::template::BuildSpec;
 use node::service::ForkSpec;
 use types::Tenant;
 
-use crate::accounts::{Accounts, OutputBytes, Permit, Purpose, Report, Survey};
+use crate::accounts::{Accounts, FileBytes, Permit, Purpose, Report, Survey};
 
 /// Number of tenants whose use is surveyed at once.
 const SURVEYS_MAX: usize = 16;
@@ -154,8 +154,8 @@ impl Quotas {
     }
 
     /// Starts enforcing the cluster's quotas.
-    pub fn start_accounts(&self, member: &Arc<Membership>, output_bytes: OutputBytes) -> &Arc<Accounts> {
-        self.accounts.get_or_init(|| Accounts::new(self.local.host(), member, output_bytes))
+    pub fn start_accounts(&self, member: &Arc<Membership>, file_bytes: FileBytes) -> &Arc<Accounts> {
+        self.accounts.get_or_init(|| Accounts::new(self.local.host(), member, file_bytes))
     }
 
     /// Returns this node's part in the cluster's quotas, or [`ClusterError::Alone`] outside a cluster.
@@ -168,7 +168,8 @@ fn refusal(tenant: &Tenant, exceeded: &Exceeded) -> OperationError {
     let remedy = match exceeded {
         Exceeded::Rate(_) => "send fewer requests, or retry in a second",
         Exceeded::Stored { .. } | Exceeded::Share { of: "disk space", .. } => {
-            "remove templates, checkpoints, volumes or paused machines, and run `farfork store gc`; see `farfork quota ls`"
+            "remove templates, checkpoints, volumes, paused machines or jobs, and run `farfork template prune` and \
+             `farfork store gc`; see `farfork quota ls`"
         }
         Exceeded::Limit { name: "builds", .. } => "retry when another build has finished; see `farfork quota ls`",
         Exceeded::Limit { .. } | Exceeded::Share { .. } => {

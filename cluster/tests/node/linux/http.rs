@@ -10,6 +10,7 @@ use super::disks::only_child;
 use super::links::check_links;
 use super::{BASE, PYTHON, exec, in_time, provide, sh};
 use crate::cluster::stage::Cluster;
+use crate::stored::Stored;
 use crate::support::{HttpResponse, Node, connect};
 
 fn post(node: &Node, machine: &str, route: &str, body: &Value) -> HttpResponse {
@@ -144,9 +145,29 @@ fn real_stored_bytes_and_builds_have_quotas_and_events() {
     for arguments in [&["pause", &id][..], &["checkpoint", &id], &["snapshot", &id, "x"], &["volume", "create", "v"], &derive] {
         refusal(arguments, "`stored_bytes`");
     }
+    refusal(&["run", BASE.name, "-n", "1", "--", "true"], "`stored_bytes`");
     // A rollback and a diff start machines, but add none.
     node.json(&["rollback", &id]);
     node.json(&["diff", &id]);
+
+    // An adoption and a rollback work without saving the state at the branch.
+    node.json(&["quota", "set", "default", "--stored", "1MiB", "--machines", "2"]);
+    let stored_bytes = Stored::of(node.path()).bytes();
+    for _ in 0..2 {
+        sh(node, &id, "head -c 100000 /dev/urandom >/root/data");
+        let child = only_child(&node.json(&["branch", &id]));
+        node.json(&["adopt", &child, "--as", &id]);
+    }
+    node.json(&["rollback", &id]);
+    assert!(Stored::of(node.path()).bytes() <= stored_bytes, "{:?}", Stored::of(node.path()).names());
+
+    // The files of builds are outside the store, and count too.
+    let mounts = node.path().join("data/builds/default/mounts");
+    std::fs::create_dir_all(&mounts).unwrap();
+    std::fs::File::create(mounts.join("cache")).unwrap().set_len(1 << 30).unwrap();
+    let quotas = node.json(&["quota", "ls"]);
+    assert!(quotas["tenants"][0]["used"]["stored_bytes"].as_u64() > Some(1 << 30), "{quotas}");
+    std::fs::remove_file(mounts.join("cache")).unwrap();
 
     node.json(&["quota", "rm", "default"]);
     node.json(&["pause", &id]);

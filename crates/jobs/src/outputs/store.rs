@@ -79,6 +79,8 @@ pub struct Store {
     unchecked: Mutex<BTreeMap<JobId, u64>>,
     /// Stored payloads that are not in the cluster's state, each with the time of its deletion.
     unused: Mutex<BTreeMap<Digest, Instant>>,
+    /// The size of each stored payload. After a restart, [`Self::clear_payloads`] fills it.
+    payload_sizes: Mutex<BTreeMap<Digest, u64>>,
 }
 
 /// A job's rows in [`STAMPS`] and [`SIZES`].
@@ -118,6 +120,7 @@ impl Store {
             jobs: Mutex::default(),
             unchecked: Mutex::default(),
             unused: Mutex::default(),
+            payload_sizes: Mutex::default(),
         };
         // Outputs in a damaged part of the file are as good as lost, and must not keep the node from starting.
         match store.with(stored_jobs) {
@@ -257,7 +260,15 @@ impl Store {
             writing.open_table(PAYLOADS).map_err(from_redb)?.insert(&digest.as_bytes()[..], payload).map_err(from_redb)?;
             writing.commit().map_err(from_redb)
         })?;
+        self.payload_sizes.lock().insert(digest, payload.len() as u64);
         Ok(digest)
+    }
+
+    /// Returns the total size of those of these payloads that are stored here.
+    #[must_use]
+    pub fn payload_bytes(&self, digests: &BTreeSet<Digest>) -> u64 {
+        let sizes = self.payload_sizes.lock();
+        digests.iter().filter_map(|digest| sizes.get(digest)).sum()
     }
 
     /// Returns a payload, if it is stored here and matches its digest.
@@ -334,7 +345,9 @@ impl Store {
             let reading = database.begin_read().map_err(from_redb)?;
             let stamps = reading.open_table(STAMPS).map_err(from_redb)?;
             for item in reading.open_table(PAYLOADS).map_err(from_redb)?.iter().map_err(from_redb)? {
-                let Ok(digest) = item.map_err(from_redb)?.0.value().try_into().map(Digest::from_bytes) else { continue };
+                let (key, payload) = item.map_err(from_redb)?;
+                let Ok(digest) = key.value().try_into().map(Digest::from_bytes) else { continue };
+                self.payload_sizes.lock().insert(digest, payload.value().len() as u64);
                 let is_owned =
                     stamps.get(&digest.as_bytes()[..]).map_err(from_redb)?.is_some_and(|of| of.value() == self.stamp);
                 match (listed.contains(&digest), is_owned) {
@@ -393,6 +406,7 @@ impl Store {
         self.with(|database| {
             let writing = database.begin_write().map_err(from_redb)?;
             if self.unused.lock().remove(&digest).is_some() {
+                self.payload_sizes.lock().remove(&digest);
                 let key = &digest.as_bytes()[..];
                 let mut payloads = writing.open_table(PAYLOADS).map_err(from_redb)?;
                 let bytes = payloads.remove(key).map_err(from_redb)?.map_or(0, |payload| payload.value().len());

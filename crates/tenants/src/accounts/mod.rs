@@ -45,14 +45,14 @@ const STORED_MARGIN_BYTES: u64 = 1 << 30;
 /// Interval at which a node learns the request counts of the others.
 const RATE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Returns the size of a tenant's job outputs on this node.
-pub type OutputBytes = Box<dyn Fn(&Tenant) -> u64 + Send + Sync>;
+/// Returns the size of a tenant's data on this node outside the store: the files of its jobs and builds.
+pub type FileBytes = Box<dyn Fn(&Tenant) -> u64 + Send + Sync>;
 
 /// This node's part in the quotas of all tenants.
 pub struct Accounts {
     host: Arc<Host>,
     member: Arc<Membership>,
-    output_bytes: OutputBytes,
+    file_bytes: FileBytes,
     accounts: Mutex<HashMap<Tenant, Arc<Account>>>,
 }
 
@@ -171,8 +171,8 @@ impl Permit {
 }
 
 impl Accounts {
-    pub(crate) fn new(host: &Arc<Host>, member: &Arc<Membership>, output_bytes: OutputBytes) -> Arc<Self> {
-        Arc::new(Self { host: Arc::clone(host), member: Arc::clone(member), output_bytes, accounts: Mutex::default() })
+    pub(crate) fn new(host: &Arc<Host>, member: &Arc<Membership>, file_bytes: FileBytes) -> Arc<Self> {
+        Arc::new(Self { host: Arc::clone(host), member: Arc::clone(member), file_bytes, accounts: Mutex::default() })
     }
 
     /// Returns a tenant's limits, according to the local replica.
@@ -376,7 +376,7 @@ impl Accounts {
     /// Returns the bytes that a tenant stores on this node, and those that are free.
     fn storage_of(&self, tenant: &Tenant) -> (u64, u64) {
         let (image_bytes, free_bytes) = self.host.service().stored_by(tenant);
-        (image_bytes + (self.output_bytes)(tenant), free_bytes)
+        (image_bytes + (self.file_bytes)(tenant), free_bytes)
     }
 
     /// Returns the reports of the other nodes. One that does not respond counts with what it last held, until it is lost.

@@ -144,3 +144,17 @@ fn outputs_of_stopped_tasks_are_checked_after_each_write_and_restart() {
     assert!(store.unchecked_jobs().contains_key(&job));
     assert_eq!(store.attempts(job, &[1..2, 3..9], Job::STOP_EPOCH_MIN).unwrap(), [1, 5].map(stopped));
 }
+
+#[test]
+fn payload_sizes_are_known_again_after_a_restart() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(directory.path());
+    store.put_payload(&[1; 30]).unwrap();
+    let listed = BTreeSet::from([store.put_payload(&[2; 500]).unwrap()]);
+    assert_eq!(store.payload_bytes(&listed), 500);
+    drop(store);
+
+    let store = open(directory.path());
+    store.clear_payloads(&listed, Instant::now()).unwrap();
+    assert_eq!(store.payload_bytes(&listed), 500);
+}
