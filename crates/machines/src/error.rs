@@ -26,8 +26,8 @@ pub(crate) enum HistoryError {
     AncestorGone(String),
     #[error("cannot compare {path}: it is in the {kind} at {mount}, which diffs and merges leave out")]
     PathInMount { path: String, mount: String, kind: &'static str },
-    #[error("cannot compare {path}: {link} is a symbolic link, which diffs and merges do not follow")]
-    PathBehindLink { path: String, link: String },
+    #[error("cannot compare {0}: too many levels of symbolic links")]
+    LinkLoop(String),
     #[error("cannot {action} machine {id}: {why}")]
     Unfit { action: &'static str, id: MachineId, why: &'static str },
     #[error("{message}")]
@@ -64,7 +64,7 @@ impl ServiceError for HistoryError {
             }
             Self::UnknownSide(_) => ErrorCode::UnknownMachine,
             Self::Unrelated(..) | Self::AncestorGone(_) => ErrorCode::NoAncestor,
-            Self::Unfit { .. } | Self::PathInMount { .. } | Self::PathBehindLink { .. } => ErrorCode::Refused,
+            Self::Unfit { .. } | Self::PathInMount { .. } | Self::LinkLoop(_) => ErrorCode::Refused,
             Self::Guest { .. } | Self::DiskFull { .. } | Self::Disconnected => ErrorCode::Guest,
             Self::LostInMove { .. } | Self::MergeInterrupted => ErrorCode::OutcomeUnknown,
             Self::NoDestination(_) => ErrorCode::NoPlace,
@@ -89,7 +89,7 @@ impl ServiceError for HistoryError {
                 "copy the files with `farfork cp`; a volume is compared if all sides have mounted the same content there as \
                  `cow`, and the template was built by this version"
             }
-            Self::PathBehindLink { .. } => "give the path that the link leads to, as `realpath` prints it in the machine",
+            Self::LinkLoop(_) => "remove the loop of links in the machine, or name the directory that contains it",
             Self::Guest { remedy, .. } => remedy,
             Self::DiskFull { .. } => "remove files there, or narrow the merge with --path or --exclude",
             Self::Disconnected => "retry; for very many files, narrow it with --path or --exclude",

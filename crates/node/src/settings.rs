@@ -175,7 +175,9 @@ impl MachineSettings {
     }
 
     /// Sets the opened volumes. `writer` is the ID of the only child, if it writes to one of them.
-    pub fn set_volumes(&mut self, volumes: Vec<Volume>, writer: Option<MachineId>) {
+    pub fn set_volumes(&mut self, mut volumes: Vec<Volume>, writer: Option<MachineId>) {
+        // They are mounted in this order, so that none hides one within it.
+        volumes.sort_by_key(|volume| Path::new(&volume.mount.path).components().count());
         (self.volumes, self.id) = (volumes, writer);
     }
 
@@ -239,8 +241,8 @@ fn check_volumes(Terms { volumes, at_end, .. }: &Terms) -> Result<(), NodeError>
             ("the path must be absolute, have no `..` and be at most 255 bytes long", "use a path such as /data")
         } else if path.parent().is_none() || ["/dev", "/proc", "/sys"].iter().any(|system| path.starts_with(system)) {
             ("the guest needs that path itself", "use a path such as /data")
-        } else if before.iter().any(|other| Path::new(&other.path).starts_with(path)) {
-            ("it would hide another volume", "give each volume its own path, and list outer paths first")
+        } else if before.iter().any(|other| Path::new(&other.path) == path) {
+            ("it would hide another volume", "give each volume its own path")
         } else if before.iter().any(|other| other.name == mount.name && other.is_persistent() && mount.is_persistent()) {
             ("it is already mounted for writing", "mount it once")
         } else if mount.is_persistent() && !at_end.is_kill() {

@@ -72,10 +72,16 @@ fn real_diffs_show_what_a_branch_has_changed() {
     sh(&node, &child, "mkdir /scratch && mount -t tmpfs none /scratch && ln -s src /alias");
     let left_out = node.json(&["diff", &child, "--exclude", "*.o"])["left_out"].take();
     assert_eq!(left_out, json!({ "*.o": "excluded", "/scratch": "mount" }));
-    assert_eq!(node.json(&["diff", &child, "--path", "/alias"])["left_out"], json!({ "/alias": "symlink" }));
+
+    sh(&node, &child, "ln -s /alias/../src/new /src/app && ln -s loop /loop && ln -s scratch /mounted");
+    assert_eq!(changes(&node.json(&["diff", &child, "--path", "/alias/text"])), ["changed /src/text"]);
+    let merged = node.json(&["merge", &child, "--into", &parent, "--path", "/alias/app"]);
+    assert_eq!(sh(&node, &parent, "test -L /src/app && cat /src/new/m"), "m", "{merged}");
+
     for (arguments, code) in [
         (&["diff", "nothing"][..], "UNKNOWN_MACHINE"),
-        (&["diff", &child, "--path", "/alias/text"], "REFUSED"),
+        (&["diff", &child, "--path", "/loop"], "REFUSED"),
+        (&["diff", &child, "--path", "/mounted"], "REFUSED"),
         (&["merge", &child, "--into", &parent, "--path", "/scratch/a"], "REFUSED"),
         (&["diff", BASE.name], "BAD_REQUEST"),
         (&["diff", &child, "--path", "src"], "BAD_REQUEST"),

@@ -87,6 +87,14 @@ fn real_volumes_are_read_on_demand_and_fork_with_their_machine() {
     assert_eq!(node.json(&["show", &child])["machine"]["volumes"], mounts);
     refused(node, &["branch", &parent, "--volume", "data:/d:ro"], "would hide a volume");
 
+    // The inner volume is named first, and both are behind a link to a directory that does not exist yet.
+    sh(node, &parent, "ln -s /made/here /dangling && ln -s d /alias");
+    let nested = ["branch", &parent, "--volume", "data:/dangling/inner:ro", "--volume", "data:/dangling:cow"];
+    let nested = only_child(&node.json(&nested));
+    assert_eq!(sh(node, &nested, "cat /made/here/link /made/here/inner/link"), "originaloriginal");
+    node.json(&["kill", &nested]);
+    refused(node, &["branch", &parent, "--volume", "data:/alias:ro"], "would hide another volume");
+
     let job = node.cli(&[
         "run",
         BASE.name,
@@ -317,7 +325,7 @@ fn real_invalid_volumes_and_mounts_are_refused_with_their_cause() {
         ("a:/proc/x", "needs that path"),
     ];
     mounts.into_iter().for_each(|(mount, cause)| refused(node, &["fork", "--guest", "probe", "--volume", mount], cause));
-    refused(node, &["fork", "--guest", "probe", "--volume", "a:/a/b:ro", "--volume", "a:/a:ro"], "hide another volume");
+    refused(node, &["fork", "--guest", "probe", "--volume", "a:/a/:ro", "--volume", "a:/a:ro"], "hide another volume");
     refused(node, &["fork", "--guest", "probe", "--volume", "a:/a", "--at-end", "pause"], "cannot be paused");
     node.json(&["volume", "create", "a"]);
     let file = Stored::of(node.path()).names().remove(0);

@@ -220,6 +220,9 @@ impl Merges {
         let source = workspace.read(&merge.source).await?;
         let target = workspace.read(&merge.target).await?;
         workspace.share_volumes(&source, Some(&target));
+        let paths = workspace.follow_links(&merge.scope.paths, &source).await?;
+        merge.scope = scope(paths, merge.scope.excluded.clone())?;
+
         let is_writing = !merge.is_dry_run;
         let stops_source = is_writing && matches!(merge.source.files, Files::Machine(_));
         // Machines are stopped in the order of their IDs, so that two merges cannot wait for each other.
@@ -427,11 +430,14 @@ async fn compare_sides(
     workspace: &mut Workspace,
     old: &Side,
     new: &Side,
-    scope: Scope,
+    requested: Scope,
     with_patches: bool,
 ) -> Result<DiffAnswer, OperationError> {
     let new = workspace.read(new).await?;
     workspace.share_volumes(&new, None);
+    let paths = workspace.follow_links(&requested.paths, &new).await?;
+    let scope = scope(paths, requested.excluded)?;
+
     let old = workspace.open(old).await?;
     let left_out = workspace.left_out(&scope, &old, &new, None).await?;
     let mut sides = [workspace.serve(&new, false, false).await?];

@@ -1,4 +1,4 @@
-//! Asks a guest what a diff or merge cannot look into: mounts and symbolic links. Its responses are not trusted.
+//! Asks a guest for the mounts and symbolic links that a diff or merge has to know. Its responses are not trusted.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,12 +9,15 @@ use agent::protocol::{FromAgent, REVISION_COMPARE, ToAgent};
 use agent::sandbox::{FileOperation, FileOrder};
 use types::volume::{MOUNTS_MAX, Mount};
 
+use crate::error::HistoryError;
 use crate::guest::{Agent, round_trip};
 
 /// Maximum size of a guest's table of mounts.
 const TABLE_BYTES_MAX: usize = 4 << 20;
 /// Prefix of the devices of volumes.
 const VOLUME_DEVICE: &str = "/dev/vdb";
+/// Maximum number of symbolic links to follow, as in Linux.
+const LINKS_MAX: usize = 40;
 const ENOENT: i32 = 2;
 const ENOTDIR: i32 = 20;
 
@@ -28,11 +31,11 @@ pub(crate) struct Survey {
     pub(crate) mounts: BTreeMap<String, &'static str>,
 }
 
-/// The result of following a path.
+/// The entry at a path.
 pub(crate) enum Lookup {
     Found,
     Missing,
-    /// The path, or this ancestor of it, is a symbolic link.
+    /// A symbolic link with this target.
     Symlink(String),
 }
 
@@ -72,23 +75,54 @@ impl Survey {
         self.volumes.iter().any(|own| own.path == volume.path && own.digest == volume.digest)
     }
 
-    /// Follows an absolute path from the root, up to the first symbolic link.
-    pub(crate) async fn look_up(&self, agent: &mut Agent, path: &str) -> Result<Lookup, GuestError> {
-        for prefix in prefixes(path) {
-            match round_trip(agent, &self.file_request(&prefix, FileOperation::Stat { depth: 0 })).await {
-                Ok(FromAgent::Stat(found)) => {
-                    agent.receiver.receive().await?;
-                    if found.target.is_some() {
-                        return Ok(Lookup::Symlink(prefix));
-                    }
-                }
-                Ok(_) => return Err(GuestError::Unexpected),
-                Err(GuestError::Failed(failed)) if matches!(failed.errno, ENOENT | ENOTDIR) => return Ok(Lookup::Missing),
-                Err(error) if self.is_refusal(&error) => break,
-                Err(error) => return Err(error),
+    /// Follows the symbolic links in an absolute path. Returns the real path, which need not exist. If the last component is a
+    /// link, that link's own real path comes first.
+    pub(crate) async fn resolve(&self, agent: &mut Agent, path: &str) -> Result<Vec<String>, HistoryError> {
+        let mut found = Vec::new();
+        let mut real = String::new();
+        let mut rest = reversed_names(path);
+        let mut links = 0;
+        while let Some(name) = rest.pop() {
+            if name == ".." {
+                real.truncate(real.rfind('/').unwrap_or(0));
+                continue;
             }
+            let next = format!("{real}/{name}");
+            let Lookup::Symlink(target) = self.look_up(agent, &next).await? else {
+                real = next;
+                continue;
+            };
+
+            links += 1;
+            if links > LINKS_MAX {
+                return Err(HistoryError::LinkLoop(path.to_owned()));
+            }
+            if rest.is_empty() {
+                found.push(next);
+            }
+            if target.starts_with('/') {
+                real.clear();
+            }
+            rest.extend(reversed_names(&target));
         }
-        Ok(Lookup::Found)
+
+        // A path without links keeps the spelling of the request, which the response repeats.
+        found.push(if links == 0 { path.to_owned() } else { format!("/{}", real.trim_start_matches('/')) });
+        Ok(found)
+    }
+
+    /// Describes an absolute path, without following a link in its last component.
+    pub(crate) async fn look_up(&self, agent: &mut Agent, path: &str) -> Result<Lookup, GuestError> {
+        match round_trip(agent, &self.file_request(path, FileOperation::Stat { depth: 0 })).await {
+            Ok(FromAgent::Stat(found)) => {
+                agent.receiver.receive().await?;
+                Ok(found.target.map_or(Lookup::Found, Lookup::Symlink))
+            }
+            Ok(_) => Err(GuestError::Unexpected),
+            Err(GuestError::Failed(failed)) if matches!(failed.errno, ENOENT | ENOTDIR) => Ok(Lookup::Missing),
+            Err(error) if self.is_refusal(&error) => Ok(Lookup::Found),
+            Err(error) => Err(error),
+        }
     }
 
     fn file_request(&self, path: &str, operation: FileOperation) -> ToAgent {
@@ -103,15 +137,9 @@ impl Survey {
     }
 }
 
-/// Returns the ancestors of a path without the root, and then the path.
-fn prefixes(path: &str) -> Vec<String> {
-    let mut prefix = String::new();
-    let mut all = Vec::new();
-    for name in path.split('/').filter(|name| !matches!(*name, "" | ".")) {
-        prefix = format!("{prefix}/{name}");
-        all.push(prefix.clone());
-    }
-    all
+/// Returns the components of a path, last first.
+fn reversed_names(path: &str) -> Vec<String> {
+    path.rsplit('/').filter(|name| !matches!(*name, "" | ".")).map(str::to_owned).collect()
 }
 
 /// Returns the mount points in `/proc/mounts`, except those that every guest has.
@@ -143,6 +171,6 @@ mod tests {
                      /dev/vda /bound ext4 rw 0 0\nbroken\n";
         let expected = [("/bound", "mount"), ("/tmp/data", "volume"), ("/tmpfs a\\040", "mount")];
         assert_eq!(mounts_in(table.as_bytes()), BTreeMap::from(expected.map(|(path, kind)| (path.to_owned(), kind))));
-        assert_eq!(prefixes("//a/./b/"), ["/a", "/a/b"]);
+        assert_eq!(reversed_names("//a/./b/"), ["b", "a"]);
     }
 }

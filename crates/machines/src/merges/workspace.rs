@@ -82,6 +82,24 @@ impl Workspace {
         self.inspector.discard(vec![reader.place]).await;
     }
 
+    /// Returns the real paths that these lead to on one side. A path that is itself a link is compared as well as its target.
+    pub(crate) async fn follow_links(&self, paths: &[String], side: &Reader) -> Result<Vec<String>, OperationError> {
+        let mut real = Vec::new();
+        if paths.is_empty() {
+            return Ok(real);
+        }
+
+        let mut agent = self.connect(side.place).await?;
+        for path in paths {
+            for found in side.survey.resolve(&mut agent, path).await? {
+                if !real.contains(&found) {
+                    real.push(found);
+                }
+            }
+        }
+        Ok(real)
+    }
+
     /// Returns the part of a scope in which the source's changes can be found.
     pub(crate) fn readable(&self, scope: &Scope) -> Scope {
         let unread = self.unread.keys().filter(|path| has_path(scope, path)).map(|path| pattern_of(path));
@@ -103,16 +121,11 @@ impl Workspace {
         let mut of_new = self.connect(new.place).await?;
         let mut of_old = self.connect(old.place).await?;
         for path in &scope.paths {
-            let reason = match new.survey.look_up(&mut of_new, path).await.map_err(HistoryError::from)? {
-                Lookup::Found => continue,
-                Lookup::Symlink(link) if Path::new(&link) == Path::new(path) => "symlink",
-                Lookup::Symlink(link) => return Err(HistoryError::PathBehindLink { path: path.clone(), link }.into()),
-                Lookup::Missing => match old.survey.look_up(&mut of_old, path).await.map_err(HistoryError::from)? {
-                    Lookup::Missing => "missing",
-                    _ => continue,
-                },
-            };
-            left_out.insert(path.clone(), reason.to_owned());
+            if let Lookup::Missing = new.survey.look_up(&mut of_new, path).await.map_err(HistoryError::from)?
+                && let Lookup::Missing = old.survey.look_up(&mut of_old, path).await.map_err(HistoryError::from)?
+            {
+                left_out.insert(path.clone(), "missing".to_owned());
+            }
         }
         Ok(left_out)
     }
