@@ -4,13 +4,14 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use agent::protocol::{Exec, Exit, FromAgent, PIECE, ToAgent};
+use agent::protocol::{Control, Exec, Exit, FromAgent, PIECE, SessionName, ToAgent};
 use clap::Args;
 use rustix::process::Signal;
 use rustix::termios::{OptionalActions, Termios};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
+use uuid::Uuid;
 
 use super::Context;
 use super::error::CliError;
@@ -23,8 +24,7 @@ use super::programs;
 /// Output is streamed, and the command exits with the program's exit code: 128 plus the signal number if a signal killed it,
 /// 126 if it cannot be run, 127 if it is not found, and 125 if farfork itself failed. Ctrl-C is forwarded to the program. If
 /// the command is killed, or interrupted three times in a row, the program keeps running. If the output is closed (`| head`),
-/// the program sees a broken pipe. Signals and the broken pipe may not reach a program that leaves more than 64 KiB of input
-/// unread; only the command exits then.
+/// the program sees a broken pipe.
 ///
 /// The program runs as root in `/`, with the environment of the template's image. `--user NAME` sets that user's groups, HOME,
 /// USER, LOGNAME and SHELL.
@@ -77,6 +77,8 @@ pub struct Arguments {
 const QUEUE_LENGTH: usize = 16;
 /// Time to wait for the program to exit after its output was closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for delivering a signal or a hang-up on a connection of its own.
+const CONTROL_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this many signals in a row, the command exits without waiting for the program. Signals count as in a row if each comes
 /// within [`SIGNAL_WINDOW`] of the previous one.
 const SIGNALS_MAX: u32 = 3;
@@ -114,10 +116,14 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
 pub(super) async fn execute(id: &str, exec: Exec, as_image: bool, context: &Context) -> Result<ExitCode, CliError> {
     let (interactive, tty) = (exec.has_input, exec.terminal.is_some());
     let mut guest = guest::connect(id, context).await?;
+    let session = if interactive { guest.name_session(SessionName(Uuid::now_v7().into_bytes())).await? } else { None };
+    let (urgent, urgent_messages) = mpsc::channel(QUEUE_LENGTH);
+    let controller = Controller { context, id, session, urgent };
+
     // The terminal stays in raw mode until this guard is dropped.
     let raw = (tty && interactive).then(Raw::enter).flatten();
     guest.run(exec, as_image).await?;
-    let exit = relay(guest, interactive, tty).await;
+    let exit = relay(guest, &controller, urgent_messages, interactive, tty).await;
     drop(raw);
     Ok(exit?.map_or(ExitCode::SUCCESS, exit_code))
 }
@@ -130,12 +136,40 @@ pub(super) fn exit_code(exit: Exit) -> ExitCode {
     }
 }
 
+/// Delivers signals and hang-ups to a program.
+struct Controller<'a> {
+    context: &'a Context,
+    id: &'a str,
+    /// `None` if the program has no input, or its agent is too old.
+    session: Option<SessionName>,
+    /// Messages for the program's own connection, which unread input may block.
+    urgent: mpsc::Sender<ToAgent>,
+}
+
+impl Controller<'_> {
+    async fn send(&self, control: Control) {
+        let overtaking = async {
+            let session = self.session?;
+            guest::connect(self.id, self.context).await.ok()?.control(session, control).await.ok()
+        };
+        if tokio::time::timeout(CONTROL_TIMEOUT, overtaking).await.ok().flatten().is_none() {
+            // If the queue is full, earlier signals are still waiting to be delivered.
+            let _ = self.urgent.try_send(control.into());
+        }
+    }
+}
+
 /// Forwards input, output and signals until the program exits. Returns `None` if it was detached.
-async fn relay(guest: Guest, interactive: bool, tty: bool) -> Result<Option<Exit>, CliError> {
+async fn relay(
+    guest: Guest,
+    controller: &Controller<'_>,
+    mut urgent_messages: mpsc::Receiver<ToAgent>,
+    interactive: bool,
+    tty: bool,
+) -> Result<Option<Exit>, CliError> {
     let Guest { receiver, sender: mut to_agent } = guest;
     // Send from a separate task: output must be read even while the guest is not reading its input.
     let (sender, mut messages) = mpsc::channel::<ToAgent>(QUEUE_LENGTH);
-    let (urgent, mut urgent_messages) = mpsc::channel::<ToAgent>(QUEUE_LENGTH);
     let sending = tokio::spawn(async move {
         // Send pending signals before any queued input.
         while let Some(message) = tokio::select! {
@@ -152,7 +186,7 @@ async fn relay(guest: Guest, interactive: bool, tty: bool) -> Result<Option<Exit
     });
 
     let outcome = tokio::select! {
-        outcome = forward_signals(receiver, &urgent, tty) => outcome,
+        outcome = forward_signals(receiver, controller, tty) => outcome,
         Err(error) = forward_input(sender, tty), if interactive => Err(error),
     };
     sending.abort();
@@ -195,30 +229,41 @@ pub(super) async fn read_input(stdin: &mut tokio::io::Stdin, buffer: &mut [u8]) 
     }
 }
 
-async fn forward_signals(receiver: AgentReceiver, sender: &mpsc::Sender<ToAgent>, tty: bool) -> Result<Option<Exit>, CliError> {
+async fn forward_signals(receiver: AgentReceiver, controller: &Controller<'_>, tty: bool) -> Result<Option<Exit>, CliError> {
     let stream = |kind: SignalKind| signal(kind).map_err(CliError::Runtime);
     let (mut interrupts, mut terminations) = (stream(SignalKind::interrupt())?, stream(SignalKind::terminate())?);
     let (mut hangups, mut resizes) = (stream(SignalKind::hangup())?, stream(SignalKind::window_change())?);
     // Create the printing future once and poll it alongside the signals, so that signals are forwarded even while stdout is
     // blocked.
-    let printed = print_all(receiver, sender);
+    let printed = print_all(receiver, controller);
     tokio::pin!(printed);
+
+    // A delivery may be slow, and must not keep further signals from being counted.
+    let (signals, mut pending) = mpsc::channel(QUEUE_LENGTH);
+    let delivering = async {
+        while let Some(signal) = pending.recv().await {
+            controller.send(Control::Signal(signal)).await;
+        }
+    };
+    tokio::pin!(delivering);
+
     let (mut in_a_row, mut last) = (0, Instant::now());
     loop {
         let kind = tokio::select! {
             outcome = &mut printed => return outcome,
+            () = &mut delivering => unreachable!("`signals` is still open"),
             _ = interrupts.recv() => SignalKind::interrupt(),
             _ = terminations.recv() => SignalKind::terminate(),
             _ = hangups.recv() => SignalKind::hangup(),
             _ = resizes.recv(), if tty => {
                 let (rows, columns) = size();
-                sender.try_send(ToAgent::Resize { rows, columns }).unwrap_or_default();
+                controller.urgent.try_send(ToAgent::Resize { rows, columns }).unwrap_or_default();
                 continue;
             }
         };
         let signal = kind.as_raw_value();
         // Drop this signal if the queue is full, because earlier signals are still waiting to be delivered to the program.
-        sender.try_send(ToAgent::Signal(signal)).unwrap_or_default();
+        signals.try_send(signal).unwrap_or_default();
         in_a_row = if last.elapsed() < SIGNAL_WINDOW { in_a_row + 1 } else { 1 };
         last = Instant::now();
         if in_a_row == SIGNALS_MAX {
@@ -228,7 +273,7 @@ async fn forward_signals(receiver: AgentReceiver, sender: &mpsc::Sender<ToAgent>
 }
 
 /// Prints the program's output until it exits.
-async fn print_all(mut receiver: AgentReceiver, sender: &mpsc::Sender<ToAgent>) -> Result<Option<Exit>, CliError> {
+async fn print_all(mut receiver: AgentReceiver, controller: &Controller<'_>) -> Result<Option<Exit>, CliError> {
     let (mut stdout, mut stderr) = (tokio::io::stdout(), tokio::io::stderr());
     loop {
         let written = match receiver.receive().await? {
@@ -239,17 +284,22 @@ async fn print_all(mut receiver: AgentReceiver, sender: &mpsc::Sender<ToAgent>) 
             _ => return Err(GuestError::Unexpected.into()),
         };
         match written {
-            Err(CliError::Closed) => return Ok(Some(close(receiver, sender).await)),
-            written => written?,
+            Err(CliError::Closed) => return Ok(Some(close(receiver, controller).await)),
+            // Writes to a terminal that was hung up fail too.
+            Err(error) => {
+                close(receiver, controller).await;
+                return Err(error);
+            }
+            Ok(()) => {}
         }
     }
 }
 
 /// Closes the program's output after stdout was closed. Returns the program's failure, or else SIGPIPE: some of its output was
 /// not delivered.
-async fn close(mut receiver: AgentReceiver, sender: &mpsc::Sender<ToAgent>) -> Exit {
+async fn close(mut receiver: AgentReceiver, controller: &Controller<'_>) -> Exit {
+    controller.send(Control::CloseOutput).await;
     let ended = tokio::time::timeout(CLOSE_TIMEOUT, async {
-        sender.send(ToAgent::DataEnd).await.ok()?;
         loop {
             match receiver.receive().await {
                 Ok(FromAgent::Exited(exit)) => return Some(exit),

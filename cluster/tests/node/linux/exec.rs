@@ -6,6 +6,8 @@ use std::os::unix::fs::MetadataExt;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use rustix::process::Signal;
+
 use super::{BASE, PYTHON, exec, fork, in_time, node_with, sh};
 use crate::support::{CliOutput, Node, PROGRAM, wait};
 
@@ -191,18 +193,21 @@ fn real_exec_handles_slow_readers_closed_pipes_and_interrupts() {
     assert_eq!(wait(&mut child).code(), Some(128 + 13));
     in_time("the program keeps running", || exec(&node, machine, "pidof sleep").code == Some(0));
 
-    // Interrupt while input is pending. If the program ignores SIGINT, several interrupts are needed.
-    for (trap, signals, code) in [("", 1, 128 + 2), ("trap '' INT; ", 3, 128 + 2)] {
-        let mut child = open(&node, &["exec", machine, "-i", "--", "sh", "-c", &format!("{trap}echo on; sleep 2000")]);
+    // Signals overtake unread input. If the program ignores SIGINT, several interrupts are needed.
+    for (flags, setup, signal, signals) in
+        [("-i", "", Signal::INT, 1), ("-it", "stty -echo; ", Signal::HUP, 1), ("-i", "trap '' INT; ", Signal::INT, 3)]
+    {
+        let mut child = open(&node, &["exec", machine, flags, "--", "sh", "-c", &format!("{setup}echo on; exec sleep 2000")]);
         let (mut input, mut output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
-        // The program never reads this input. The pipes buffer some or all of it.
-        let feeding = std::thread::spawn(move || input.write_all(&vec![b'x'; if signals > 1 { 8 * MIB } else { 32 << 10 }]));
         output.read_exact(&mut [0; 3]).unwrap();
+        // The program never reads this input. The first part is more than the agent buffers.
+        input.write_all(&b"unread.\n".repeat(50_000)).unwrap();
+        let feeding = std::thread::spawn(move || input.write_all(&b"unread.\n".repeat(MIB)));
         for _ in 0..signals {
             std::thread::sleep(Duration::from_millis(300));
-            rustix::process::kill_process(rustix::process::Pid::from_child(&child), rustix::process::Signal::INT).unwrap();
+            rustix::process::kill_process(rustix::process::Pid::from_child(&child), signal).unwrap();
         }
-        assert_eq!(wait(&mut child).code(), Some(code), "{trap}");
+        assert_eq!(wait(&mut child).code(), Some(128 + signal.as_raw()), "{flags} {setup}");
         // Ignore the result of writing the input: the write fails unless the pipes could buffer all of it.
         drop(feeding.join().unwrap());
     }
@@ -210,7 +215,7 @@ fn real_exec_handles_slow_readers_closed_pipes_and_interrupts() {
     // Interrupt while the output is not being read.
     let mut child = open(&node, &["exec", machine, "--", "yes"]);
     std::thread::sleep(Duration::from_secs(2));
-    rustix::process::kill_process(rustix::process::Pid::from_child(&child), rustix::process::Signal::INT).unwrap();
+    rustix::process::kill_process(rustix::process::Pid::from_child(&child), Signal::INT).unwrap();
     in_time("the program has exited", || exec(&node, machine, "pidof yes").code == Some(1));
     std::io::copy(&mut child.stdout.take().unwrap(), &mut std::io::sink()).unwrap();
     assert_eq!(wait(&mut child).code(), Some(128 + 2));
