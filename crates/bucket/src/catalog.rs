@@ -172,6 +172,20 @@ impl Catalog {
         }
     }
 
+    /// Returns the IDs of the packs that have suspect records.
+    pub(crate) fn suspect_packs(&self) -> HashSet<Digest> {
+        self.suspects.keys().map(|location| self.packs[&location.pack].id).collect()
+    }
+
+    /// Whether a pack has a record of a blob, be it valid or not.
+    pub(crate) fn lists(&self, blob: Key) -> bool {
+        self.first.contains_key(&blob)
+    }
+
+    pub(crate) fn number_of(&self, id: Digest) -> Option<u32> {
+        self.numbers.get(&id).copied()
+    }
+
     pub(crate) fn has_pack(&self, id: Digest) -> bool {
         self.numbers.contains_key(&id)
     }

@@ -48,10 +48,17 @@ pub struct Collected {
 }
 
 /// A pack that is to be deleted.
-struct Victim {
-    id: Digest,
+pub(crate) struct Victim {
+    pub(crate) id: Digest,
     len: u64,
-    live_len: u64,
+    pub(crate) live_len: u64,
+}
+
+impl Victim {
+    /// Whether the pack has enough garbage to be worth rewriting.
+    pub(crate) fn is_wasteful(&self) -> bool {
+        (self.len - self.live_len) * GARBAGE_SHARE >= self.len
+    }
 }
 
 impl std::ops::AddAssign for Collected {
@@ -77,7 +84,7 @@ impl Bucket {
         self.refresh_leniently(tenant)?;
         let (packs, mut garbage) = self.candidates(tenant, &objects, grace.packs);
         keep_unused(&mut garbage)?;
-        let (victims, mut garbage) = self.select(tenant, &packs, &garbage);
+        let (victims, mut garbage) = self.select(tenant, &packs, &garbage, HashSet::new());
         if !garbage.is_empty() {
             if Guard::GarbageList.stands() {
                 self.write_garbage_list(tenant, &garbage)?;
@@ -119,7 +126,7 @@ impl Bucket {
     }
 
     /// Returns the packs that are old enough or that an earlier collection has begun with, and all of their records.
-    fn candidates(&self, tenant: &Tenant, objects: &[Listed], grace: Duration) -> (HashSet<Digest>, Records) {
+    pub(crate) fn candidates(&self, tenant: &Tenant, objects: &[Listed], grace: Duration) -> (HashSet<Digest>, Records) {
         let old = objects.iter().filter(|object| is_older(object, grace));
         let mut packs: HashSet<Digest> = old.filter_map(|object| index::id_in(&object.key, ".index")).collect();
         let (part, mut records) = (self.part(tenant), Records::default());
@@ -131,19 +138,25 @@ impl Bucket {
         (packs, records)
     }
 
-    /// Returns the packs to rewrite, those with the least live data first, and their garbage.
-    fn select(&self, tenant: &Tenant, candidates: &HashSet<Digest>, unused: &Records) -> (Vec<Victim>, Records) {
+    /// Returns the packs to rewrite, those with the least live data first, and their garbage. Those in `due` are rewritten
+    /// however little garbage they have.
+    pub(crate) fn select(
+        &self,
+        tenant: &Tenant,
+        candidates: &HashSet<Digest>,
+        unused: &Records,
+        mut due: HashSet<Digest>,
+    ) -> (Vec<Victim>, Records) {
         let part = self.part(tenant);
         let catalog = part.catalog.read();
-        let begun: HashSet<Digest> = catalog.garbage.values().flat_map(Records::packs).collect();
+        due.extend(catalog.garbage.values().flat_map(Records::packs));
         let mut packs = Vec::new();
         for pack in catalog.packs().filter(|pack| candidates.contains(&pack.id)) {
             let live = (0..pack.records()).filter(|record| !unused.contains(pack.id, *record));
             let live_len = live.map(|record| pack.len_of(record..record + 1)).sum();
             packs.push((pack, Victim { id: pack.id, len: pack.len_of(0..pack.records()), live_len }));
         }
-        let is_due =
-            |victim: &Victim| (victim.len - victim.live_len) * GARBAGE_SHARE >= victim.len || begun.contains(&victim.id);
+        let is_due = |victim: &Victim| victim.is_wasteful() || due.contains(&victim.id);
         let is_small = |victim: &Victim| victim.live_len > 0 && victim.live_len < SMALL_PACK_LEN;
         let merges_small = packs.iter().filter(|(_, victim)| is_small(victim)).count() > 1;
         packs.retain(|(_, victim)| is_due(victim) || merges_small && is_small(victim));
@@ -160,7 +173,7 @@ impl Bucket {
         (victims, garbage)
     }
 
-    fn write_garbage_list(&self, tenant: &Tenant, garbage: &Records) -> Result<(), BucketError> {
+    pub(crate) fn write_garbage_list(&self, tenant: &Tenant, garbage: &Records) -> Result<(), BucketError> {
         // A pack that cannot be rewritten is in every collection, and would otherwise keep each list from being deleted.
         let mut new = garbage.clone();
         self.part(tenant).catalog.read().garbage.values().for_each(|listed| new.subtract(listed));
@@ -173,7 +186,7 @@ impl Bucket {
     }
 
     /// Copies the records of some packs that are not garbage, and deletes the packs. A pack stays if one of them cannot be read.
-    fn rewrite(
+    pub(crate) fn rewrite(
         &self,
         tenant: &Tenant,
         victims: &[Victim],
@@ -240,7 +253,7 @@ impl Bucket {
     }
 
     /// Deletes the garbage lists whose packs are all gone.
-    fn delete_finished_lists(&self, tenant: &Tenant) -> Result<(), BucketError> {
+    pub(crate) fn delete_finished_lists(&self, tenant: &Tenant) -> Result<(), BucketError> {
         self.refresh_leniently(tenant)?;
         let lists = self.part(tenant).catalog.read().garbage.clone();
         if lists.is_empty() {
@@ -253,7 +266,7 @@ impl Bucket {
         self.delete_all(finished.map(|(id, _)| format!("{}/{id}", index::garbage_directory(tenant))).collect())
     }
 
-    fn delete_all(&self, keys: Vec<String>) -> Result<(), BucketError> {
+    pub(crate) fn delete_all(&self, keys: Vec<String>) -> Result<(), BucketError> {
         keys.chunks(CONCURRENT_INDEXES).try_for_each(|some| {
             let requests: Vec<Pending<()>> = some.iter().map(|key| self.objects.delete(key, self.timeout)).collect();
             requests.into_iter().try_for_each(Pending::wait)

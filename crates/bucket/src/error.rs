@@ -17,6 +17,12 @@ pub enum BucketError {
     Unavailable { cause: String },
     #[error("the bucket refused a request: {cause}")]
     Refused { cause: String },
+    #[error("the bucket is in the region {region}, and refuses requests for another one")]
+    WrongRegion { region: String },
+    #[error("the bucket refused a request: {cause}")]
+    InvalidRequest { cause: String },
+    #[error("cannot write {key}: {cause}")]
+    Full { key: String, cause: String },
     #[error("cannot access {path}: {cause}")]
     Directory { path: String, cause: String },
     #[error("object {key} is missing")]
@@ -43,9 +49,12 @@ impl BucketError {
             Self::Threads(_) => "check the limits on processes and file descriptors (`farfork doctor`)",
             Self::Unavailable { .. } => "check that the S3 server is running and reachable from the node, then retry",
             Self::Refused { .. } => "check that the bucket exists, and the region and credentials in the AWS_* variables",
-            Self::Directory { .. } => {
-                "check that the directory exists, that the node's user may use it, and that its disk has room"
+            Self::WrongRegion { .. } => "set AWS_REGION to that region",
+            Self::InvalidRequest { .. } => {
+                "if the bucket has Object Lock, add AWS_CHECKSUM_ALGORITHM=sha256 to the other AWS_* variables; otherwise check those"
             }
+            Self::Full { .. } => "free space on that disk, or raise its quota",
+            Self::Directory { .. } => "check that the directory exists, and that the node's user may use it",
             Self::Missing { .. } => "restore the object, and make sure that no lifecycle rule deletes objects under the prefix",
             Self::Archived { .. } => {
                 "restore the object, and make sure that no lifecycle rule archives objects under the prefix"

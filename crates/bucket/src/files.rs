@@ -33,6 +33,15 @@ impl Bucket {
         self.objects.put(key, content.into(), self.timeout).wait()
     }
 
+    /// Creates or renews an object whose content does not matter. In a directory it is empty, so that it fits on a full disk.
+    ///
+    /// # Errors
+    /// If the bucket is unavailable.
+    pub fn touch_file(&self, key: &str) -> Result<(), BucketError> {
+        let content = if self.objects.path_of(key).is_some() { "" } else { key };
+        self.write_file(key, content.as_bytes().to_vec())
+    }
+
     /// Deletes an object, if it exists.
     ///
     /// # Errors

@@ -38,6 +38,7 @@ pub fn objects(bytes: &[u8]) {
         assert!(entry().decode(content).err().is_none_or(|why| why.len() < 100));
     }
     assert!(http::error_code(bytes).is_none_or(|code| code.len() <= 64));
+    assert!(http::region_name(bytes).is_none_or(|region| region.len() <= 64));
     assert_eq!(http::zero_archived_sizes(bytes).len(), bytes.len());
     let Ok(text) = str::from_utf8(bytes) else { return };
     if let Some(entry) = Entry::parse(text) {

@@ -36,6 +36,8 @@ pub(crate) struct Transport(Client<HttpsConnector<connect::HttpConnector>, HttpR
 pub(crate) struct Rejection {
     pub(crate) status: StatusCode,
     pub(crate) code: Option<String>,
+    /// The region of the bucket, if the response names it.
+    pub(crate) region: Option<String>,
 }
 
 impl Transport {
@@ -74,7 +76,9 @@ impl HttpService for Transport {
         let (parts, body) = self.0.request(request).await.map_err(|error| broken(&error))?.into_parts();
         let body = Limited::new(body, BODY_LEN_MAX).collect().await.map_err(|error| broken(&*error))?.to_bytes();
         if !parts.status.is_success() {
-            return Err(HttpError::new(HttpErrorKind::Unknown, Rejection { status: parts.status, code: error_code(&body) }));
+            let region = parts.headers.get("x-amz-bucket-region").and_then(|value| region_name(value.as_bytes()));
+            let rejection = Rejection { status: parts.status, code: error_code(&body), region };
+            return Err(HttpError::new(HttpErrorKind::Unknown, rejection));
         }
         let body = if is_listing { Bytes::from(zero_archived_sizes(&body)) } else { body };
         Ok(HttpResponse::from_parts(parts, body.into()))
@@ -115,9 +119,55 @@ pub(crate) fn error_code(body: &[u8]) -> Option<String> {
     (code.len() <= 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric())).then(|| code.to_owned())
 }
 
+/// Returns the value of a header if it can be the name of a region.
+pub(crate) fn region_name(value: &[u8]) -> Option<String> {
+    let is_name = (1..=64).contains(&value.len()) && value.iter().all(|byte| byte.is_ascii_alphanumeric() || *byte == b'-');
+    is_name.then(|| String::from_utf8_lossy(value).into_owned())
+}
+
 #[cfg(test)]
 mod tests {
+    use std::io::{BufRead, BufReader, Read, Write};
+    use std::net::{Ipv4Addr, TcpListener};
+
     use super::*;
+    use crate::{Bucket, BucketError, Settings};
+
+    /// Writes an object to a local server that is in `eu-central-1` and has Object Lock.
+    fn write_with(more: &[(&str, &str)]) -> Result<(), BucketError> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let endpoint = format!("http://{}", listener.local_addr().unwrap());
+        std::thread::spawn(move || {
+            let mut stream = BufReader::new(listener.accept().unwrap().0);
+            let head: String = stream.by_ref().lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect();
+            stream.read_exact(&mut [0]).unwrap();
+
+            let (status, body) = match (head.contains("/eu-central-1/s3/"), head.contains("x-amz-checksum-sha256: ")) {
+                (false, _) => ("301 Moved Permanently", "<Error><Code>PermanentRedirect</Code></Error>"),
+                (true, false) => ("400 Bad Request", "<Error><Code>InvalidRequest</Code></Error>"),
+                (true, true) => ("200 OK", ""),
+            };
+            let headers = format!("x-amz-bucket-region: eu-central-1\r\netag: \"1\"\r\ncontent-length: {}", body.len());
+            stream.get_mut().write_all(format!("HTTP/1.1 {status}\r\n{headers}\r\n\r\n{body}").as_bytes()).unwrap();
+        });
+
+        let variables = [("AWS_ENDPOINT_URL", endpoint.as_str()), ("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b")];
+        let variables = variables.iter().chain(more).map(|&(name, value)| (name.to_owned(), value.to_owned().into())).collect();
+        let settings = Settings { url: "s3://abc".parse().unwrap(), variables, timeout: Duration::from_mins(1) };
+        Bucket::open(&settings)?.write_file("file", vec![1])
+    }
+
+    #[test]
+    fn hints_lead_to_the_region_and_the_checksum_that_a_bucket_requires() {
+        let error = write_with(&[]).unwrap_err();
+        assert!(error.to_string().contains("eu-central-1") && error.remedy().contains("AWS_REGION"), "{error:?}");
+
+        let region = ("AWS_REGION", "eu-central-1");
+        let error = write_with(&[region]).unwrap_err();
+        assert!(error.remedy().contains("AWS_CHECKSUM_ALGORITHM=sha256"), "{error:?}");
+
+        write_with(&[region, ("AWS_CHECKSUM_ALGORITHM", "sha256")]).unwrap();
+    }
 
     #[test]
     fn only_archived_objects_are_listed_as_empty() {

@@ -47,6 +47,8 @@ pub(crate) fn decode(bytes: &[u8], id: Digest) -> Result<Rows, &'static str> {
 
 /// The directory of all packs and indexes.
 pub(crate) const DIRECTORY: &str = "packs";
+/// Suffix of the mark on a damaged pack.
+pub(crate) const MARK_SUFFIX: &str = ".damaged";
 
 /// Returns the directory of a tenant's garbage lists.
 pub(crate) fn garbage_directory(tenant: &Tenant) -> String {
@@ -64,6 +66,10 @@ pub(crate) fn pack_key(tenant: &Tenant, id: Digest) -> String {
 
 pub(crate) fn index_key(tenant: &Tenant, id: Digest) -> String {
     format!("{}/{id}.index", directory(tenant))
+}
+
+pub(crate) fn mark_key(tenant: &Tenant, id: Digest) -> String {
+    format!("{}/{id}{MARK_SUFFIX}", directory(tenant))
 }
 
 /// Returns the ID in the key of a pack or an index, if the key ends with `suffix`.

@@ -4,6 +4,7 @@
 //! ```text
 //! PREFIX/packs/TENANT/ID.pack            blobs, in the format of `store::record`
 //! PREFIX/packs/TENANT/ID.index           their digests and lengths; ID is the digest of this object
+//! PREFIX/packs/TENANT/ID.damaged         among backups: a mark that the pack has invalid records
 //! PREFIX/garbage/TENANT/ID               records that a collection is about to drop
 //! PREFIX/names/TENANT/templates/...      one entry per template
 //! PREFIX/names/TENANT/checkpoints/...    one entry per checkpoint
@@ -13,8 +14,8 @@
 //! PREFIX/clusters/GENERATION.CLUSTER     the clusters that have used the prefix; the last one owns it
 //! ```
 //!
-//! - An object's content never changes. A pack is written before its index, and an [`Entry`] after all blobs of its image.
-//! - Only [`Bucket::collect`] deletes packs, and it keeps every blob that a node relies on.
+//! - Live data is never overwritten. A pack is written before its index, and an [`Entry`] after all blobs of its image.
+//! - Only [`Bucket::collect`] and a [`Compaction`] delete packs, and they keep every blob that a node relies on.
 //! - Every object is verified when it is read, and every call has a deadline.
 //!
 //! [`Bucket`] is a [`store::Origin`]. [`plan`] compares the entries with a cluster's state.
@@ -22,6 +23,8 @@
 
 mod catalog;
 mod collect;
+mod compact;
+mod damage;
 mod entry;
 mod error;
 mod files;
@@ -44,6 +47,7 @@ pub mod testing;
 mod upload;
 
 pub use collect::{Collected, Grace};
+pub use compact::Compaction;
 pub use entry::{ClusterId, Details, Entry, Item, Subject};
 pub use error::BucketError;
 pub use inspect::Walk;

@@ -3,7 +3,9 @@
 //! Requests run on threads of their own, so that a page fault never waits for the node's runtime, and callers may block on any
 //! thread.
 
+use std::io::{self, ErrorKind};
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, SystemTime};
 
@@ -12,6 +14,7 @@ use futures_util::TryStreamExt;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt};
+use rustix::io::Errno;
 use tokio::runtime::Runtime;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -34,6 +37,8 @@ const CAUSE_LEN_MAX: usize = 200;
 pub(crate) struct Objects {
     store: Arc<dyn ObjectStore>,
     prefix: Arc<str>,
+    /// The directory of the prefix, if the objects are files.
+    directory: Option<PathBuf>,
     /// `None` only while this value is dropped.
     runtime: Option<Runtime>,
     /// Decides the fate of each request.
@@ -75,7 +80,10 @@ impl Objects {
     /// Uses the files below `prefix` in an existing directory as objects. They are synced when they are written.
     pub(crate) fn in_directory(directory: &std::path::Path, prefix: &str) -> Result<Self, BucketError> {
         let failed = |error| BucketError::Directory { path: directory.display().to_string(), cause: last_cause(&error) };
-        Self::on(Arc::new(LocalFileSystem::new_with_prefix(directory).map_err(failed)?.with_fsync(true)), prefix)
+        let files = LocalFileSystem::new_with_prefix(directory).map_err(failed)?.with_fsync(true);
+        let mut objects = Self::on(Arc::new(files), prefix)?;
+        objects.directory = Some(directory.join(prefix));
+        Ok(objects)
     }
 
     pub(crate) fn on(store: Arc<dyn ObjectStore>, prefix: &str) -> Result<Self, BucketError> {
@@ -83,10 +91,16 @@ impl Objects {
         Ok(Self {
             store,
             prefix: prefix.into(),
+            directory: None,
             runtime: Some(runtime.map_err(BucketError::Threads)?),
             #[cfg(feature = "testing")]
             hook: None,
         })
+    }
+
+    /// Returns the path of an object, if it is a file.
+    pub(crate) fn path_of(&self, key: &str) -> Option<PathBuf> {
+        self.directory.as_ref().map(|directory| directory.join(key))
     }
 
     /// Reads a whole object, and returns what `verify` makes of it.
@@ -114,7 +128,11 @@ impl Objects {
     pub(crate) fn get_range(&self, key: &str, range: Range<u64>, timeout: Duration) -> Pending<Bytes> {
         self.start(key, timeout, move |store, path, deadline| {
             let range = range.clone();
-            async move { within(deadline + transfer_time(range.end - range.start), &path, store.get_range(&path, range)).await }
+            async move {
+                let deadline = deadline + transfer_time(range.end - range.start);
+                let response = timeout_at(deadline, store.get_range(&path, range)).await.map_err(|_| timed_out())?;
+                response.map_err(|error| classify_read(&error, &path))
+            }
         })
     }
 
@@ -217,8 +235,12 @@ async fn within<T>(
 ) -> Result<T, BucketError> {
     match timeout_at(deadline, request).await {
         Ok(outcome) => outcome.map_err(|error| classify(&error, path)),
-        Err(_) => Err(BucketError::Unavailable { cause: "the request timed out".to_owned() }),
+        Err(_) => Err(timed_out()),
     }
+}
+
+fn timed_out() -> BucketError {
+    BucketError::Unavailable { cause: "the request timed out".to_owned() }
 }
 
 /// Returns the innermost cause. It may quote the server's response, so it is cleaned and shortened.
@@ -227,13 +249,26 @@ fn last_cause(error: &object_store::Error) -> String {
     cause.chars().filter(|c| !c.is_control()).take(CAUSE_LEN_MAX).collect()
 }
 
+fn io_cause(error: &object_store::Error) -> Option<&io::Error> {
+    causes(error).find_map(|cause| cause.downcast_ref::<io::Error>())
+}
+
+/// Like [`classify`], but a bad sector counts as damage to one object.
+fn classify_read(error: &object_store::Error, path: &Path) -> BucketError {
+    if io_cause(error).and_then(Errno::from_io_error) == Some(Errno::IO) {
+        return BucketError::Corrupt { key: path.to_string(), why: last_cause(error) };
+    }
+    classify(error, path)
+}
+
 fn classify(error: &object_store::Error, path: &Path) -> BucketError {
     let Some(rejection) = causes(error).find_map(|cause| cause.downcast_ref::<Rejection>()) else {
         let (key, cause) = (path.to_string(), last_cause(error));
-        let is_io = causes(error).any(|cause| cause.is::<std::io::Error>());
+        let io_kind = io_cause(error).map(io::Error::kind);
         return match error {
+            _ if matches!(io_kind, Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded)) => BucketError::Full { key, cause },
             object_store::Error::NotFound { .. } => BucketError::Missing { key },
-            object_store::Error::Generic { store: "LocalFileSystem", .. } if is_io => {
+            object_store::Error::Generic { store: "LocalFileSystem", .. } if io_kind.is_some() => {
                 BucketError::Directory { path: key, cause }
             }
             // A range lies beyond the end of a file.
@@ -245,6 +280,13 @@ fn classify(error: &object_store::Error, path: &Path) -> BucketError {
     match (rejection.status.as_u16(), rejection.code.as_deref()) {
         (404, Some("NoSuchKey")) => BucketError::Missing { key },
         (403, Some("InvalidObjectState")) => BucketError::Archived { key },
+        (301 | 307, _) | (400, Some("AuthorizationHeaderMalformed" | "IllegalLocationConstraintException")) => {
+            match rejection.region.clone() {
+                Some(region) => BucketError::WrongRegion { region },
+                None => BucketError::Refused { cause },
+            }
+        }
+        (400, Some("InvalidRequest")) => BucketError::InvalidRequest { cause },
         (416, _) => BucketError::Corrupt { key, why: "the object is truncated".to_owned() },
         (408 | 409 | 429 | 500.., _) | (_, Some("RequestTimeout")) => BucketError::Unavailable { cause },
         _ => BucketError::Refused { cause },
@@ -258,9 +300,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn bad_sector_is_damage_only_when_it_is_read() {
+        let failure =
+            |errno: Errno| object_store::Error::Generic { store: "LocalFileSystem", source: Box::new(io::Error::from(errno)) };
+        let path = Path::from("a.pack");
+        assert!(classify_read(&failure(Errno::IO), &path).is_of_one_object());
+        assert!(!classify_read(&failure(Errno::ACCESS), &path).is_of_one_object());
+        assert!(!classify(&failure(Errno::IO), &path).is_of_one_object());
+    }
+
+    #[test]
     fn archived_object_is_not_a_refusal_of_the_whole_bucket() {
         let forbidden = |code: &str| {
-            let rejection = Rejection { status: StatusCode::FORBIDDEN, code: Some(code.to_owned()) };
+            let rejection = Rejection { status: StatusCode::FORBIDDEN, code: Some(code.to_owned()), region: None };
             classify(&object_store::Error::Generic { store: "S3", source: Box::new(rejection) }, &Path::from("a.pack"))
         };
         assert!(forbidden("InvalidObjectState").is_of_one_object());

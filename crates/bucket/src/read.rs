@@ -83,6 +83,20 @@ impl Bucket {
         failure.map_or(Ok(()), Err)
     }
 
+    /// Reads all records of a pack, and makes suspects of the invalid ones.
+    pub(crate) fn check_pack(&self, tenant: &Tenant, id: Digest) -> Result<(), BucketError> {
+        let part = self.part(tenant);
+        let Some(pack) = part.catalog.read().number_of(id) else { return Ok(()) };
+        let rows = self.request_index(tenant, id).wait()?;
+        let mut pending: HashMap<Location, Digest> =
+            (0..).zip(rows).map(|(record, (digest, _))| (Location { pack, record }, digest)).collect();
+
+        let runs = merge(&part.catalog.read(), pending.keys().copied().collect());
+        self.read_runs(tenant, &runs, &mut pending, &mut |_| {})?;
+        part.catalog.write().suspect(pending);
+        Ok(())
+    }
+
     /// Reads runs concurrently, and removes the valid records from `pending`. Returns the reason why another one was invalid.
     fn read_runs(
         &self,
