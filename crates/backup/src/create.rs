@@ -9,24 +9,27 @@ use std::sync::Arc;
 use api::wire::{BackupAnswer, BackupRequest};
 use bucket::BucketError;
 use control::State;
-use control::state::{ImageKey, JobId, Work};
+use control::catalog::Catalog;
+use control::state::{ImageKey, JobId, Life, Work};
 use jobs::backup::FinishedJobs;
 use membership::placing::name_of;
 use membership::seal::Passphrase;
 use membership::{Membership, OperationError};
 use node::volumes::mounted_versions;
-use store::{Store, StoredImage};
+use store::{Store, StoreError, StoredImage};
 use tokio::runtime::Handle;
-use types::{Digest, FullName, Tenant};
+use types::{Digest, FullName, NodeId, Tenant};
 use uuid::Uuid;
 
 use crate::context::{Cancellation, Services, now_unix_ms};
-use crate::lock::Lock;
-use crate::manifest::{self, Kind, Object, Record, Summary};
-use crate::{BackupError, Manifest, Repository, objects};
+use crate::manifest::{self, Kind, Machines, Object, Record, Summary};
+use crate::prune::Pruning;
+use crate::{BackupError, Manifest, Repository, Verifier, objects};
 
 /// Maximum number of states that are tried.
 const ROUNDS_MAX: usize = 8;
+/// Maximum number of times that an object is copied. Damage to an image's head or to a hash page hides the damage behind it.
+const HEALING_ATTEMPTS: usize = 5;
 
 /// The images and the parts of an object, and a part of it that is lost.
 #[derive(Clone, Default)]
@@ -56,6 +59,8 @@ pub(crate) struct Creation<'a> {
 /// Progress of a backup.
 struct Progress<'a> {
     repository: &'a Repository,
+    /// Reads back each object, if this backup is to replace earlier ones.
+    verifier: Option<Verifier<'a>>,
     copied: HashMap<Source, Data>,
     written_bytes: u64,
 }
@@ -65,6 +70,7 @@ struct Contents {
     created_unix_ms: u64,
     objects: Vec<Object>,
     missing: Vec<(Kind, String, String)>,
+    machines: Machines,
     /// Voters that did not list their templates. An earlier backup on such a voter may have some that are not in the log.
     silent_voters: Vec<String>,
 }
@@ -81,40 +87,59 @@ impl Creation<'_> {
     pub(crate) fn run(&self, request: &BackupRequest, passphrase: &Passphrase) -> Result<BackupAnswer, OperationError> {
         let authority = self.member.authority().ok_or(membership::ClusterError::Sealed)?;
         let repository = Repository::create(&request.to.url, &request.to.variables)?;
-        let lock = Lock::take(&repository.bucket, self.member.node())?;
-        repository.delete_partial_files(&lock);
-        let mut progress = Progress { repository: &repository, copied: HashMap::new(), written_bytes: 0 };
-        let Contents { created_unix_ms, objects, missing, silent_voters } = self.copy_all(&mut progress)?;
+        let lock = repository.lock(&self.member.node().to_string())?;
+        for tenant in repository.bucket.list_tenants().map_err(BackupError::from)? {
+            repository.bucket.check_marked_packs(&tenant).map_err(BackupError::from)?;
+        }
+
+        let verifier = request.keep.map(|_| Verifier::new(&repository));
+        let mut progress = Progress { repository: &repository, verifier, copied: HashMap::new(), written_bytes: 0 };
+        let copied = self.copy_all(&mut progress);
+        repository.remember_damage();
+        let Contents { created_unix_ms, objects, missing, mut machines, silent_voters } = copied?;
+        self.name_running(&mut machines);
+
         let (items, records) = objects.into_iter().map(|Object { item, record }| (item, record)).unzip();
-        let summary = Summary { id: Uuid::now_v7(), created_unix_ms, cluster: self.member.cluster_digest(), items, missing };
+        let cluster = self.member.cluster_digest();
+        let summary = Summary { id: Uuid::now_v7(), created_unix_ms, cluster, items, missing, machines };
         let authority = (authority.root_pem().to_owned(), authority.key_pem().to_string().into());
         let manifest = Manifest::seal(summary, records, authority, passphrase)?;
         let written_bytes = progress.written_bytes + repository.commit(&lock, &manifest)?;
         tracing::info!(id = %manifest.summary.id, to = repository.url(), written_bytes, "backed up the cluster");
-        let mut answer =
-            BackupAnswer { backup: manifest.describe(), written_bytes, removed: Vec::new(), freed_bytes: 0, warning: None };
-        match request.keep {
-            Some(_) if !manifest.summary.missing.is_empty() => {
-                answer.warning = Some("no earlier backup was removed, since it may have what this one lacks".to_owned());
-            }
-            Some(_) if !silent_voters.is_empty() => {
-                let voters = silent_voters.join(" and ");
-                answer.warning =
-                    Some(format!("no earlier backup was removed, since {voters} did not respond and may have more templates"));
-            }
-            Some(keep) => {
-                let pruning = repository.remove_old(&lock, &manifest.summary, keep as usize).and_then(|removed| {
-                    answer.removed = removed;
-                    repository.collect(&lock)
-                });
-                match pruning {
-                    Ok(freed_bytes) => answer.freed_bytes = freed_bytes,
-                    Err(error) => answer.warning = Some(format!("cannot free the data of earlier backups: {error}")),
-                }
-            }
-            None => {}
+
+        let mut answer = BackupAnswer {
+            backup: manifest.describe(),
+            written_bytes,
+            removed: Vec::new(),
+            uncounted: Vec::new(),
+            freed_bytes: 0,
+            warning: None,
+            retention_failed: false,
+        };
+        if let Some((keep, verifier)) = request.keep.zip(progress.verifier) {
+            apply_retention(Pruning::new(&repository, &lock, verifier), &manifest.summary, keep, &silent_voters, &mut answer);
         }
         Ok(answer)
+    }
+
+    /// Adds the names of the running machines that have checkpoints. Without them, checkpoints can still be restored by ID.
+    fn name_running(&self, machines: &mut Machines) {
+        if machines.values().all(|machine| machines.contains_key(&machine.id.to_string())) {
+            return;
+        }
+        let running = match self.runtime.block_on(self.services.locator.find_all(None)) {
+            Ok(running) => running,
+            Err(error) => {
+                tracing::warn!(%error, "cannot add the names of running machines to a backup");
+                return;
+            }
+        };
+
+        let names: HashMap<_, _> =
+            running.iter().map(|found| (found.record.id, found.record.name.as_ref().map(ToString::to_string))).collect();
+        for machine in machines.values_mut().filter(|machine| machine.name.is_none()) {
+            machine.name = names.get(&machine.id).cloned().flatten();
+        }
     }
 
     fn copy_all(&self, progress: &mut Progress<'_>) -> Result<Contents, OperationError> {
@@ -131,6 +156,7 @@ impl Creation<'_> {
                 created_unix_ms,
                 objects: Vec::new(),
                 missing: left_out.clone(),
+                machines: objects::machines(&objects),
                 silent_voters: silent_voters.clone(),
             };
             let mut failed = Vec::new();
@@ -177,15 +203,60 @@ impl Creation<'_> {
         if let Some(data) = progress.copied.get(source).filter(|data| data.loss.is_none()) {
             return Ok(Ok(data.clone()));
         }
-        let data = match source {
-            Source::Job(id, _) => self.copy_job(progress, state, *id)?,
-            Source::Image(key) => match self.copy_image(progress, key) {
-                Err(BucketError::Store(error)) => return Ok(Err(error.to_string())),
-                images => Data { images: images.map_err(BackupError::from)?, ..Data::default() },
-            },
+
+        let tenant = match source {
+            Source::Job(id, _) => &state.jobs[id].spec.image.tenant,
+            Source::Image(key) => &key.tenant,
         };
-        progress.copied.insert(source.clone(), data.clone());
-        Ok(Ok(data))
+        let mut damage = String::new();
+        // Records that fail verification no longer count as kept, so the next attempt writes them again.
+        for _ in 0..HEALING_ATTEMPTS {
+            let data = match source {
+                Source::Job(id, _) => self.copy_job(progress, state, *id)?,
+                Source::Image(key) => match self.copy_image(progress, key) {
+                    Err(BucketError::Store(error)) => return Ok(Err(self.explain(state, key, &error))),
+                    images => Data { images: images.map_err(BackupError::from)?, ..Data::default() },
+                },
+            };
+
+            if let Some(verifier) = &mut progress.verifier
+                && let Some(found) = verifier.damage_in(tenant, &data.images, &data.parts).map_err(BackupError::from)?
+            {
+                tracing::warn!(damage = %found, "the destination of a backup has damaged data; writing it again");
+                damage = found;
+                continue;
+            }
+            progress.copied.insert(source.clone(), data.clone());
+            return Ok(Ok(data));
+        }
+        Ok(Err(format!("the destination does not return the data that was written: {damage}")))
+    }
+
+    /// Explains why an image cannot be read. The store knows no nodes, and calls all data that it cannot find corrupt or missing.
+    fn explain(&self, state: &State, key: &ImageKey, error: &StoreError) -> String {
+        let is_absent = matches!(error, StoreError::Damaged { .. } | StoreError::Unavailable { .. });
+        if !is_absent || !self.store.names_of(&key.tenant, key.digest).is_empty() {
+            return error.to_string();
+        }
+
+        let names = |nodes: &[NodeId]| nodes.iter().map(|node| name_of(state, *node)).collect::<Vec<_>>().join(" and ");
+        let catalog = Catalog::of(state);
+        let sources = catalog.repair_sources(key);
+        if !sources.is_empty() {
+            return format!("cannot read it from {}: {error}", names(&sources));
+        }
+
+        let holders = catalog.object_with(key).map(|object| object.holders).unwrap_or_default();
+        if !holders.is_empty() {
+            return format!("its data is only on {}, which cannot be reached", names(&holders));
+        }
+
+        // The cluster forgets which templates a lost node had.
+        let down: Vec<NodeId> = state.nodes.iter().filter(|(_, node)| node.life != Life::Up).map(|(id, _)| *id).collect();
+        if down.is_empty() {
+            return format!("no node has its data: {error}");
+        }
+        format!("no node that is up has its data, and {} cannot be reached", names(&down))
     }
 
     /// Copies an image and the volumes that it has mounted, from any node. Returns their digests.
@@ -278,6 +349,31 @@ impl Creation<'_> {
         let silent = voters.filter(|voter| !asked.contains(voter) || listed.unheard.contains(&name_of(&after, *voter)));
         Ok(Unpublished { own, left_out, silent_voters: silent.map(|voter| name_of(&after, voter)).collect() })
     }
+}
+
+/// Removes the backups that a new one makes obsolete, and adds the outcome to its answer.
+fn apply_retention(mut pruning: Pruning<'_>, new: &Summary, keep: u32, silent_voters: &[String], answer: &mut BackupAnswer) {
+    let expired = match new.missing.is_empty() {
+        true => pruning.expired_by(new, keep).map_err(|error| format!("they cannot be verified: {}", error.with_remedy())),
+        false => Err("it may have what this one lacks".to_owned()),
+    };
+    let reason = match expired {
+        Ok(expired) if expired.is_empty() || silent_voters.is_empty() => {
+            let pruned = pruning.finish(&expired);
+            answer.removed = pruned.removed;
+            answer.uncounted = pruned.uncounted;
+            answer.freed_bytes = pruned.freed_bytes;
+            answer.retention_failed = pruned.failure.is_some() && !expired.is_empty();
+            answer.warning =
+                pruned.failure.map(|error| format!("cannot free the data of earlier backups: {}", error.with_remedy()));
+            return;
+        }
+        Ok(_) => format!("{} did not respond and may have more templates", silent_voters.join(" and ")),
+        Err(reason) => reason,
+    };
+
+    answer.retention_failed = true;
+    answer.warning = Some(format!("no earlier backup was removed, since {reason}"));
 }
 
 fn source_of(state: &State, Object { item, record }: &Object) -> Option<Source> {

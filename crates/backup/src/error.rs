@@ -27,20 +27,39 @@ pub enum BackupError {
     ShortPassphrase,
     #[error("cannot decrypt backup {0}: wrong passphrase")]
     WrongPassphrase(Uuid),
-    #[error("node {0} is writing a backup to the same place")]
+    #[error("another process is writing a backup to the same place, or pruning it (lock {0})")]
     Locked(String),
     #[error("the lock on the backups has expired, because it could not be renewed")]
     LockLost,
+    #[error("cannot restore under another name: {0}")]
+    Rename(String),
+    #[error("without backup {0}, its cluster would have no complete and sound backup here")]
+    Irreplaceable(Uuid),
+    #[error("no backup of a cluster was removed, since none of them is complete and sound")]
+    NoGoodBackup,
+    #[error("unused data was kept, since backup {id} is too damaged to tell which data it needs: {cause}")]
+    UnknownNeeds { id: Uuid, cause: String },
+    #[error("the backups belong to the user with ID {uid}, who may be unable to use the files that this command would write")]
+    OtherOwner { uid: u32 },
     #[error(transparent)]
     Seal(#[from] SealError),
     #[error(transparent)]
     Bucket(#[from] BucketError),
 }
 
+impl BackupError {
+    /// Returns the message and the remedy in one line, for a warning.
+    #[must_use]
+    pub fn with_remedy(&self) -> String {
+        format!("{self}; {}", self.remedy())
+    }
+}
+
 impl ServiceError for BackupError {
     fn code(&self) -> ErrorCode {
         match self {
-            Self::Damaged { .. } | Self::Newer { .. } => ErrorCode::BadImage,
+            Self::Damaged { .. } | Self::Newer { .. } | Self::UnknownNeeds { .. } => ErrorCode::BadImage,
+            Self::Irreplaceable(_) | Self::NoGoodBackup | Self::OtherOwner { .. } => ErrorCode::Refused,
             Self::Locked(_) => ErrorCode::Busy,
             Self::LockLost | Self::Bucket(BucketError::Unavailable { .. }) => ErrorCode::Unreachable,
             Self::Bucket(BucketError::Url(_) | BucketError::Settings(_)) => ErrorCode::BadRequest,
@@ -61,8 +80,18 @@ impl ServiceError for BackupError {
             Self::WrongPassphrase(_) => {
                 "give --passphrase-file, by default with the CA passphrase of the backup's cluster; if that is lost, see --no-passphrase"
             }
-            Self::Locked(_) => "wait until it has finished; the lock of a node that has died expires after 5 minutes",
-            Self::LockLost => "check the connection to the destination, and repeat the backup",
+            Self::Locked(_) => "wait until it has finished; the lock of a process that has died expires after 5 minutes",
+            Self::LockLost => "check the connection to the destination, and repeat the command",
+            Self::Rename(_) => {
+                "choose one template, volume or paused machine with --only KIND:NAME, and give --as a valid name"
+            }
+            Self::Irreplaceable(_) => "make a new backup first, or give --force",
+            Self::NoGoodBackup => "make a new backup first; `farfork backup verify DEST` shows what is wrong",
+            Self::UnknownNeeds { .. } => "restore what you need from it, then remove it with `farfork backup rm DEST ID`",
+            Self::OtherOwner { .. } => "run the command as that user",
+            Self::Bucket(BucketError::Full { .. }) => {
+                "make room on that disk; `farfork backup prune DEST` frees unused data, and with --keep N also older backups"
+            }
             Self::Seal(_) => "give --passphrase-file",
             Self::Bucket(BucketError::Settings(_)) => "correct the AWS_* variables",
             Self::Bucket(error) => error.remedy(),

@@ -4,8 +4,9 @@ use control::state::Job;
 use jobs::outputs::{Attempt, Record as Output};
 use uuid::Uuid;
 
-use crate::manifest::{self, Item, Kind, Object, Record, Records};
-use crate::{Manifest, select};
+use crate::manifest::{self, FIRST_FORMAT, Item, Kind, Machines, Object, Record, Records, WITH_MACHINES};
+use crate::select::Filter;
+use crate::{Manifest, objects};
 
 /// Parses bytes as a manifest, as its decrypted records, as a job and as a batch of outputs.
 ///
@@ -13,27 +14,29 @@ use crate::{Manifest, select};
 /// If a manifest that was accepted does not survive a round trip.
 pub fn manifest(bytes: &[u8]) {
     let id = bytes.get(1..17).and_then(|id| Uuid::from_slice(id).ok()).unwrap_or_default();
-    // The second form passes the checksum, so that the decoder is reached.
-    for file in [bytes, &manifest::frame(bytes)] {
+    // The later forms pass the checksum, so that the decoder is reached.
+    for file in [bytes, &manifest::frame(FIRST_FORMAT, bytes), &manifest::frame(WITH_MACHINES, bytes)] {
         if let Ok(decoded) = Manifest::decode(id, file) {
             assert_eq!(decoded.describe().id, id);
             let (objects, others) = decoded.plain_objects();
-            assert_eq!(objects.len() + others.len(), decoded.names().count());
+            assert_eq!(objects.len() + others.len(), decoded.list().len());
+            assert_eq!(decoded.gaps().len(), decoded.summary.missing.len());
             assert_eq!(Manifest::decode(id, &decoded.encode().expect("it is short")).ok(), Some(decoded));
         }
     }
     if let Some(record) = manifest::decode::<Record>(bytes) {
         let item = Item {
-            kind: Kind::Checkpoint,
+            kind: Kind::Paused,
             tenant: Some(types::Tenant::default()),
             name: "a".to_owned(),
             images: Vec::new(),
             parts: Vec::new(),
         };
-        assert_eq!(
-            select::select(vec![Object { item, record }], None, &["a".to_owned()]).map(|objects| objects.len()).ok(),
-            Some(1)
-        );
+        let objects = vec![Object { item, record }];
+        let filter = Filter { tenant: None, only: &["a".to_owned()], machines: &objects::machines(&objects) };
+        let mut selection = filter.select(objects, Vec::new()).expect("the object has this name");
+        drop(selection.rename("other"));
+        assert_eq!(selection.objects.len(), 1);
     }
     drop(manifest::decode::<Records>(bytes));
     drop(manifest::decode::<Vec<(Attempt, Output)>>(bytes));
@@ -54,7 +57,8 @@ pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
         parts: vec![vec![digest]],
     };
     let missing = vec![(Kind::Volume, "data".to_owned(), "lost".to_owned())];
-    let summary = manifest::Summary { id, created_unix_ms: 1, cluster: digest, items: vec![item], missing };
+    let summary =
+        manifest::Summary { id, created_unix_ms: 1, cluster: digest, items: vec![item], missing, machines: Machines::new() };
     // The fields of `Sealed`: rounds, salt, nonce and ciphertext.
     let body = manifest::encode(&(summary, 600_000_u32, [1_u8; 16], [2_u8; 12], vec![3_u8; 20]));
     let record = manifest::encode(&Record::Paused(types::MachineId::from_uuid(id), r#"{"history":null}"#.to_owned().into()));

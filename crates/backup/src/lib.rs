@@ -3,18 +3,18 @@
 //! ```text
 //! DEST/farfork-backup/backups/ID             the manifest of one backup: its objects, and their encrypted records
 //! DEST/farfork-backup/packs/TENANT/...       the data that all backups share, in the format of the `bucket` crate
-//! DEST/farfork-backup/locks/NODE             exists while a node writes
+//! DEST/farfork-backup/locks/HOLDER           exists while a node writes, or a command prunes
 //! ```
 //!
 //! A manifest is written after all of its data, so an interrupted backup leaves only packs, which the next one reuses.
 //!
 //! | module | contents |
 //! |---|---|
-//! | `manifest` | the format of a backup |
-//! | `repository`, `lock`, `verify` | a destination: reading, writing, retention and verification. They need no node |
+//! | `manifest`, `machine_record` | the format of a backup |
+//! | `repository`, `lock`, `prune`, `verify` | a destination: reading, writing, retention and verification. They need no node |
 //! | `service`, `context` | [`Backups`], the service of a node, and what it uses |
 //! | `objects`, `create` | lists the objects of a state, and copies their data |
-//! | `select`, `restore`, `sources` | chooses objects, adds them to the cluster, and serves their data while it arrives |
+//! | `select`, `plan`, `restore`, `sources` | chooses objects, compares them with the cluster, adds them, and serves their data while it arrives |
 #![forbid(unsafe_code)]
 
 mod context;
@@ -23,8 +23,11 @@ mod error;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
 mod lock;
+mod machine_record;
 mod manifest;
 mod objects;
+mod plan;
+mod prune;
 mod repository;
 mod restore;
 mod select;
@@ -34,7 +37,8 @@ mod verify;
 
 pub use context::Services;
 pub use error::BackupError;
-pub use manifest::{AuthorityFiles, Manifest};
+pub use manifest::{AuthorityFiles, ListedObject, Manifest};
+pub use prune::{Pruned, prune, remove};
 pub use repository::{Repository, Stored, passphrase_of};
 pub use service::Backups;
 pub use verify::Verifier;

@@ -9,11 +9,10 @@ use std::time::{Duration, SystemTime};
 
 use bucket::{Bucket, BucketError};
 use parking_lot::Mutex;
-use types::NodeId;
 
 use crate::BackupError;
 
-const DIRECTORY: &str = "locks";
+pub(crate) const DIRECTORY: &str = "locks";
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
 /// Age at which other nodes ignore a lock.
 const TERM: Duration = Duration::from_mins(5);
@@ -28,17 +27,17 @@ pub(crate) struct Lock {
 }
 
 impl Lock {
-    /// Takes the lock. The caller must not hold it already: an earlier lock of the same node counts as abandoned.
-    pub(crate) fn take(bucket: &Arc<Bucket>, node: NodeId) -> Result<Self, BackupError> {
-        let (key, renewed) = (format!("{DIRECTORY}/{node}"), Arc::new(Mutex::new(SystemTime::now())));
-        bucket.write_file(&key, key.clone().into_bytes())?;
+    /// Takes the lock. The caller must not hold it already: an earlier lock of the same holder counts as abandoned.
+    pub(crate) fn take(bucket: &Arc<Bucket>, holder: &str) -> Result<Self, BackupError> {
+        let (key, renewed) = (format!("{DIRECTORY}/{holder}"), Arc::new(Mutex::new(SystemTime::now())));
+        bucket.touch_file(&key)?;
         let (stop, stopped) = mpsc::channel();
         let (of, own, last) = (Arc::clone(bucket), key.clone(), Arc::clone(&renewed));
         let renew = move || {
             while stopped.recv_timeout(RENEWAL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 let began = SystemTime::now();
                 // A lock that has expired is not taken again: another node may have deleted data meanwhile.
-                if is_valid(&last) && of.write_file(&own, own.clone().into_bytes()).is_ok() && is_valid(&last) {
+                if is_valid(&last) && of.touch_file(&own).is_ok() && is_valid(&last) {
                     *last.lock() = began;
                 }
             }

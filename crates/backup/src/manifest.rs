@@ -1,11 +1,13 @@
-//! The manifest of a backup, format 1:
+//! The manifest of a backup:
 //!
 //! ```text
-//! "ffbackup"   format (u32, little-endian)   digest of the rest (32 bytes)   summary   sealed records
+//! "ffbackup"   format (u32, little-endian)   digest of the rest (32 bytes)   summary   sealed records   machines
 //! ```
 //!
-//! Both parts are encoded with postcard, like the Raft log whose types they contain. Listing, verifying and pruning need only the
+//! All parts are encoded with postcard, like the Raft log whose types they contain. Listing, verifying and pruning need only the
 //! summary. The records have its digest, so a restore notices a summary that was replaced.
+//!
+//! Format 2 has added the machines. A backup without any is written in format 1, which earlier releases can read.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,7 +24,8 @@ use uuid::Uuid;
 use crate::BackupError;
 
 const MAGIC: [u8; 8] = *b"ffbackup";
-const FORMAT: u32 = 1;
+pub(crate) const FIRST_FORMAT: u32 = 1;
+pub(crate) const WITH_MACHINES: u32 = 2;
 /// Maximum size of a manifest in bytes.
 pub(crate) const LEN_MAX: usize = 256 << 20;
 
@@ -42,6 +45,41 @@ pub(crate) struct Summary {
     pub(crate) items: Vec<Item>,
     /// The kind and the name of each object that the backup lacks, and the cause.
     pub(crate) missing: Vec<(Kind, String, String)>,
+    /// Encoded at the end of the manifest.
+    #[serde(skip)]
+    pub(crate) machines: Machines,
+}
+
+/// The machine of each paused machine and checkpoint, including missing ones, by [`Item::name`].
+pub(crate) type Machines = BTreeMap<String, Machine>;
+
+/// A machine that objects belong to.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Machine {
+    pub(crate) id: MachineId,
+    pub(crate) tenant: Tenant,
+    pub(crate) name: Option<String>,
+}
+
+/// An object that cannot be restored, wholly or in part.
+pub(crate) struct Gap {
+    pub(crate) kind: Kind,
+    /// `None` if the backup does not tell it.
+    pub(crate) tenant: Option<Tenant>,
+    pub(crate) name: String,
+    pub(crate) cause: String,
+}
+
+/// An object in the listing of a backup.
+#[derive(Debug, Serialize)]
+pub struct ListedObject {
+    /// Its kind.
+    pub kind: String,
+    /// Its name or ID.
+    pub name: String,
+    /// The name of its machine.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub machine: Option<String>,
 }
 
 /// An object, as far as it is not secret.
@@ -137,12 +175,17 @@ impl Manifest {
         authority: (String, Secret),
         passphrase: &Passphrase,
     ) -> Result<Self, BackupError> {
-        let records = Records { summary: Digest::of(&encode(&summary)), authority, records };
+        let records = Records { summary: summary.digest(), authority, records };
         Ok(Self { summary, sealed: Sealed::seal(&encode(&records), passphrase)? })
     }
 
     pub(crate) fn encode(&self) -> Result<Vec<u8>, BackupError> {
-        let bytes = frame(&encode(self));
+        let machines = &self.summary.machines;
+        let bytes = if machines.is_empty() {
+            frame(FIRST_FORMAT, &encode(self))
+        } else {
+            frame(WITH_MACHINES, &encode(&(self, machines)))
+        };
         if bytes.len() > LEN_MAX { Err(BackupError::TooLarge(LEN_MAX >> 20)) } else { Ok(bytes) }
     }
 
@@ -151,12 +194,19 @@ impl Manifest {
         let damaged = |why| BackupError::Damaged { id, why };
         let rest = bytes.strip_prefix(&MAGIC).ok_or(damaged("its manifest is not one"))?;
         let (format, rest) = rest.split_first_chunk().ok_or(damaged("its manifest is truncated"))?;
-        if u32::from_le_bytes(*format) != FORMAT {
-            return Err(BackupError::Newer { id, found: u32::from_le_bytes(*format) });
+        let format = u32::from_le_bytes(*format);
+        if !(FIRST_FORMAT..=WITH_MACHINES).contains(&format) {
+            return Err(BackupError::Newer { id, found: format });
         }
         let checked = rest.split_first_chunk().filter(|(digest, body)| Digest::of(body) == Digest::from_bytes(**digest));
         let (_, body) = checked.ok_or(damaged("its manifest does not match its digest"))?;
-        let manifest = decode::<Self>(body).filter(|manifest| manifest.summary.id == id);
+
+        let manifest = match format {
+            FIRST_FORMAT => decode::<Self>(body),
+            _ => decode::<(Self, Machines)>(body)
+                .map(|(Self { summary, sealed }, machines)| Self { summary: Summary { machines, ..summary }, sealed }),
+        };
+        let manifest = manifest.filter(|manifest| manifest.summary.id == id);
         manifest.ok_or(damaged("its manifest is invalid, or belongs to another backup"))
     }
 
@@ -213,14 +263,14 @@ impl Manifest {
             Err(SealError::Wrong) => return Err(BackupError::WrongPassphrase(*id)),
             Err(_) => return Err(damaged),
         };
-        let belongs = |of: &Records| of.summary == Digest::of(&encode(&self.summary)) && of.records.len() == items.len();
+        let belongs = |of: &Records| of.summary == self.summary.digest() && of.records.len() == items.len();
         decode(&bytes).filter(belongs).ok_or(damaged)
     }
 
     /// Describes the backup.
     #[must_use]
     pub fn describe(&self) -> Backup {
-        let Summary { id, created_unix_ms, cluster, items, missing } = &self.summary;
+        let Summary { id, created_unix_ms, cluster, items, missing, .. } = &self.summary;
         let mut objects = BTreeMap::new();
         items.iter().for_each(|item| *objects.entry(item.kind.to_string()).or_default() += 1);
         let problem = |(kind, name, cause): &(Kind, String, String)| BackupProblem {
@@ -232,9 +282,45 @@ impl Manifest {
         Backup { id: *id, created_unix_ms: *created_unix_ms, cluster, objects, missing }
     }
 
-    /// Returns the kind and the name of each object.
-    pub fn names(&self) -> impl Iterator<Item = (String, &str)> {
-        self.summary.items.iter().map(|item| (item.kind.to_string(), item.name.as_str()))
+    /// Lists the objects.
+    #[must_use]
+    pub fn list(&self) -> Vec<ListedObject> {
+        let listed = |item: &Item| ListedObject {
+            kind: item.kind.to_string(),
+            name: item.name.clone(),
+            machine: self.summary.machines.get(&item.name).and_then(Machine::full_name),
+        };
+        self.summary.items.iter().map(listed).collect()
+    }
+
+    /// Returns the objects that the backup lacks.
+    pub(crate) fn gaps(&self) -> Vec<Gap> {
+        let Summary { items, missing, machines, .. } = &self.summary;
+        let mut gaps = Vec::new();
+        for (kind, name, cause) in missing {
+            let tenant = match kind {
+                Kind::Template | Kind::Tag | Kind::Volume => FullName::parse(name).ok().map(|name| name.tenant),
+                Kind::Job => {
+                    items.iter().find(|item| item.kind == *kind && item.name == *name).and_then(|item| item.tenant.clone())
+                }
+                _ => machines.get(name).map(|machine| machine.tenant.clone()),
+            };
+            gaps.push(Gap { kind: *kind, tenant, name: name.clone(), cause: format!("at the time of the backup, {cause}") });
+        }
+        gaps
+    }
+}
+
+impl Summary {
+    fn digest(&self) -> Digest {
+        Digest::of(&if self.machines.is_empty() { encode(self) } else { encode(&(self, &self.machines)) })
+    }
+}
+
+impl Machine {
+    /// Returns the name as commands print it.
+    pub(crate) fn full_name(&self) -> Option<String> {
+        Some(FullName::parse_of(self.name.as_deref()?, &self.tenant).ok()?.to_string())
     }
 }
 
@@ -265,8 +351,8 @@ impl fmt::Display for Kind {
 }
 
 /// Adds the header to the body of a manifest.
-pub(crate) fn frame(body: &[u8]) -> Vec<u8> {
-    [&MAGIC[..], &FORMAT.to_le_bytes(), Digest::of(body).as_bytes(), body].concat()
+pub(crate) fn frame(format: u32, body: &[u8]) -> Vec<u8> {
+    [&MAGIC[..], &format.to_le_bytes(), Digest::of(body).as_bytes(), body].concat()
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {

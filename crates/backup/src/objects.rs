@@ -9,7 +9,8 @@ use membership::Membership;
 use storage::import::{CheckpointRecord, VolumeRecord};
 use types::{Digest, FullName, Name, Tenant};
 
-use crate::manifest::{Item, Kind, Object, Record};
+use crate::machine_record;
+use crate::manifest::{Item, Kind, Machine, Machines, Object, Record};
 
 /// Returns everything but the build cache and unfinished jobs, in the order of the kinds. Items lack their mounted volumes and parts.
 pub(crate) fn of(state: &State, now_unix_ms: u64) -> Vec<Object> {
@@ -45,6 +46,22 @@ pub(crate) fn of(state: &State, now_unix_ms: u64) -> Vec<Object> {
     }
     objects.sort_by_key(|object| object.item.kind);
     objects
+}
+
+/// Returns the machines of the paused machines and checkpoints, which must be in this order. Only paused machines have names.
+pub(crate) fn machines(objects: &[Object]) -> Machines {
+    let mut machines = Machines::new();
+    for Object { item, record } in objects {
+        let (id, name) = match record {
+            Record::Paused(id, record) => (*id, machine_record::name(record)),
+            Record::Checkpoint(_, CheckpointRecord { machine: Some(id), .. }) => {
+                (*id, machines.get(&id.to_string()).and_then(|machine| machine.name.clone()))
+            }
+            _ => continue,
+        };
+        machines.insert(item.name.clone(), Machine { id, tenant: item.tenant.clone().unwrap_or_default(), name });
+    }
+    machines
 }
 
 pub(crate) fn template(tenant: &Tenant, name: &Name, digest: Digest) -> Object {

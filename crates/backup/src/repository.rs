@@ -2,21 +2,19 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use api::ShortId;
-use bucket::{Bucket, BucketError, BucketUrl, Grace, Listed, Settings, Walk, Writer};
+use bucket::{Bucket, BucketError, BucketUrl, Listed, Settings, Writer};
 use membership::seal::Passphrase;
-use store::{Key, Origin};
+use store::Origin;
 use types::{Digest, Secret, Tenant};
 use uuid::Uuid;
 
-use crate::lock::Lock;
-use crate::manifest::{self, Summary};
-use crate::{BackupError, Manifest};
+use crate::lock::{self, Lock};
+use crate::{BackupError, Manifest, manifest};
 
 /// The subdirectory of a destination. It keeps backups apart from a durable tier with the same prefix.
 const NAME: &str = "farfork-backup";
@@ -96,11 +94,8 @@ impl Repository {
     pub fn find(&self, id: Option<&str>) -> Result<Manifest, BackupError> {
         let mut listing = self.listing()?;
         if let Some(given) = id {
-            let short = ShortId::parse(given).map_err(|error| BackupError::Choice(error.to_string()))?;
-            listing.retain(|id, _| short.matches(id));
-            if listing.len() != 1 {
-                return Err(BackupError::Choice(format!("{} backups in {} have the ID {given}", listing.len(), self.url)));
-            }
+            let chosen = self.resolve(given)?;
+            listing.retain(|id, _| *id == chosen);
         }
         let (newest, object) = listing.pop_last().ok_or_else(|| BackupError::Empty(self.url.clone()))?;
         let newest = self.read(newest, &object)?.manifest?;
@@ -114,6 +109,27 @@ impl Repository {
             }
         }
         Ok(newest)
+    }
+
+    /// Returns the ID of the one backup that has this ID or suffix of an ID.
+    pub(crate) fn resolve(&self, given: &str) -> Result<Uuid, BackupError> {
+        let short = ShortId::parse(given).map_err(|error| BackupError::Choice(error.to_string()))?;
+        let ids: Vec<Uuid> = self.listing()?.into_keys().filter(|id| short.matches(id)).collect();
+        match ids[..] {
+            [id] => Ok(id),
+            _ => Err(BackupError::Choice(format!("{} backups in {} have the ID {given}", ids.len(), self.url))),
+        }
+    }
+
+    /// Returns the backups of each cluster, oldest first. Those with an unusable manifest are left out.
+    pub(crate) fn by_cluster(&self) -> Result<BTreeMap<Digest, Vec<Uuid>>, BackupError> {
+        let mut clusters = BTreeMap::<Digest, Vec<Uuid>>::new();
+        for stored in self.backups()? {
+            if let Stored { id, manifest: Ok(manifest) } = stored? {
+                clusters.entry(manifest.summary.cluster).or_default().push(id);
+            }
+        }
+        Ok(clusters)
     }
 
     fn listing(&self) -> Result<BTreeMap<Uuid, Listed>, BackupError> {
@@ -176,51 +192,49 @@ impl Repository {
         Ok(blobs.iter().map(chunk).collect::<Result<Vec<&[u8]>, _>>()?.concat())
     }
 
-    /// Removes all backups of the cluster of `newest` but that one and the `keep - 1` before it. Returns their IDs.
-    pub(crate) fn remove_old(&self, lock: &Lock, newest: &Summary, keep: usize) -> Result<Vec<Uuid>, BackupError> {
-        let mut own = Vec::new();
-        for stored in self.backups()? {
-            let Stored { id, manifest } = stored?;
-            own.extend(manifest.is_ok_and(|of| of.summary.cluster == newest.cluster && id != newest.id).then_some(id));
-        }
-        own.truncate(own.len().saturating_sub(keep.saturating_sub(1)));
-        for id in &own {
-            lock.check()?;
-            self.bucket.delete_file(&format!("{MANIFESTS}/{id}"))?;
-        }
-        Ok(own)
+    /// Deletes the manifest of a backup.
+    pub(crate) fn delete(&self, lock: &Lock, id: Uuid) -> Result<(), BackupError> {
+        lock.check()?;
+        Ok(self.bucket.delete_file(&format!("{MANIFESTS}/{id}"))?)
     }
 
-    /// Frees the data that no backup needs, and returns its size in bytes. Frees nothing while a manifest is unusable.
-    pub(crate) fn collect(&self, lock: &Lock) -> Result<u64, BackupError> {
-        let mut roots = BTreeMap::<Tenant, (HashSet<Digest>, HashSet<Key>)>::new();
-        for stored in self.backups()? {
-            for item in stored?.manifest?.summary.items {
-                let Some((images, blobs)) = item.tenant.map(|tenant| roots.entry(tenant).or_default()) else { continue };
-                images.extend(item.images);
-                blobs.extend(item.parts.into_iter().flatten().map(Key::from));
-            }
+    /// Marks the damage that reads have found, so that the next backup heals it. Returns whether that has succeeded, which it does
+    /// not without permission to write.
+    pub fn remember_damage(&self) -> bool {
+        let marked = self.bucket.mark_damaged_packs();
+        if let Err(error) = &marked {
+            tracing::warn!(%error, url = self.url(), "cannot mark the damaged packs of backups");
         }
-        let mut freed_bytes = 0;
-        for tenant in self.bucket.list_tenants()? {
-            let (images, mut blobs) = roots.remove(&tenant).unwrap_or_default();
-            self.bucket.refresh(&tenant)?;
-            let mut walk = Walk::new(&self.bucket, &tenant, None);
-            for image in images {
-                walk.visit(image, &mut |blob| _ = blobs.insert(blob.into()))?;
-            }
-            let grace = Grace { packs: Duration::ZERO, unindexed: Duration::ZERO };
-            let collected = self.bucket.collect(&tenant, grace, &mut |records| {
-                self.bucket.remove_from(&tenant, records, &blobs);
-                lock.check()
-            });
-            freed_bytes += collected?.freed_bytes;
+        marked.is_ok()
+    }
+
+    /// Locks out other writers, and cleans up after those that were interrupted.
+    pub(crate) fn lock(&self, holder: &str) -> Result<Lock, BackupError> {
+        let lock = Lock::take(&self.bucket, holder)?;
+        self.delete_partial_files(&lock);
+        Ok(lock)
+    }
+
+    /// Like [`Self::lock`], for a process other than a node.
+    pub(crate) fn lock_for_command(&self) -> Result<Lock, BackupError> {
+        if self.listing()?.is_empty() && self.bucket.list_tenants()?.is_empty() {
+            return Err(BackupError::Empty(self.url.clone()));
         }
-        Ok(freed_bytes)
+        let holder = format!("prune-{}", Uuid::now_v7());
+        let lock = self.lock(&holder)?;
+
+        // The lock shows who would own new packs, also on a file system that maps users.
+        if let Some(locks) = self.directory.as_ref().map(|root| root.join(lock::DIRECTORY))
+            && let (Ok(directory), Ok(file)) = (fs::metadata(&locks), fs::metadata(locks.join(holder)))
+            && directory.uid() != file.uid()
+        {
+            return Err(BackupError::OtherOwner { uid: directory.uid() });
+        }
+        Ok(lock)
     }
 
     /// Deletes the files that interrupted writes have left in a directory. Their names end with `#` and a number.
-    pub(crate) fn delete_partial_files(&self, _lock: &Lock) {
+    fn delete_partial_files(&self, _lock: &Lock) {
         let mut directories: Vec<PathBuf> =
             self.directory.iter().flat_map(|root| ["packs", "garbage", MANIFESTS].map(|name| root.join(name))).collect();
         while let Some(directory) = directories.pop() {

@@ -1,89 +1,201 @@
-//! Chooses the objects that a restore is asked for, and those that they need.
+//! Chooses the objects that a restore is asked for, those that they need, and the backup's gaps among both. No I/O happens here.
+//!
+//! | chosen | brings along |
+//! |---|---|
+//! | a build, a snapshot or one of their tags | all names of the image |
+//! | a machine | its checkpoints |
+//! | a paused machine or a checkpoint | the bases of its diffs, the tenant's claims, and the CA that its guest trusts |
+//! | a secret | that CA |
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
 use api::ShortId;
-use api::wire::History;
-use node::settings::Record as MachineRecord;
-use types::{Digest, MachineId, Tenant};
+use api::rules::machine_name;
+use api::wire::{BackupProblem, History};
+use control::catalog;
+use node::settings::{Record as MachineRecord, generate_secret};
+use storage::import::VolumeRecord;
+use types::{Digest, FullName, Tenant};
 use uuid::Uuid;
 
-use crate::BackupError;
-use crate::manifest::{Kind, Object, Record};
+use crate::manifest::{Gap, Item, Kind, Machines, Object, Record};
+use crate::{BackupError, machine_record};
 
-/// Keeps the objects of `tenant`, and of those the ones that `only` names.
-///
-/// | chosen | brings along |
-/// |---|---|
-/// | a build, a snapshot or one of their tags | all names of the image |
-/// | a machine | its checkpoints |
-/// | a paused machine or a checkpoint | the bases of its diffs, the tenant's claims, and the CA that its guest trusts |
-/// | a secret | that CA |
-pub(crate) fn select(mut objects: Vec<Object>, tenant: Option<&Tenant>, only: &[String]) -> Result<Vec<Object>, BackupError> {
-    if let Some(tenant) = tenant {
-        objects.retain(|object| object.item.tenant.as_ref() == Some(tenant));
-        if objects.is_empty() {
-            return Err(BackupError::Choice(format!("the backup has nothing of tenant {tenant}")));
-        }
-    }
-    if only.is_empty() {
-        return Ok(objects);
-    }
-    if let Some(given) = only.iter().find(|given| !objects.iter().any(|object| is_named(object, tenant, given))) {
-        return Err(BackupError::Choice(format!("the backup has no object {given:?}")));
-    }
-    let is_chosen = |object: &Object| only.iter().any(|given| is_named(object, tenant, given));
-    let mut images = HashSet::<(Option<Tenant>, Digest)>::new();
-    let mut bases = HashSet::<Uuid>::new();
-    let mut settings = HashSet::<(Tenant, &str)>::new();
-    for Object { item, record } in objects.iter().filter(|object| is_chosen(object)) {
-        let Some(tenant) = &item.tenant else { continue };
-        let history: Option<History> = match record {
-            Record::Template(_) | Record::Tag(_) => {
-                images.extend(item.images.first().map(|image| (item.tenant.clone(), *image)));
-                continue;
-            }
-            Record::Secret(..) => {
-                settings.insert((tenant.clone(), "authority"));
-                continue;
-            }
-            Record::Paused(_, text) => serde_json::from_str::<MachineRecord>(text.expose()).ok().and_then(|of| of.history),
-            Record::Checkpoint(_, checkpoint) => serde_json::from_str(checkpoint.history.expose()).ok().flatten(),
-            _ => continue,
-        };
-        settings.extend([(tenant.clone(), "authority"), (tenant.clone(), "claims")]);
-        bases.extend(history.iter().flat_map(|history| node::history::bases(tenant, history)));
-    }
-    objects.retain(|object| {
-        let Object { item, record } = object;
-        let has_image = || item.images.first().is_some_and(|image| images.contains(&(item.tenant.clone(), *image)));
-        let needs = |what| item.tenant.clone().is_some_and(|tenant| settings.contains(&(tenant, what)));
-        is_chosen(object)
-            || match record {
-                Record::Tag(_) => has_image(),
-                Record::Template(name) => control::catalog::Kind::of(name).is_generated() && has_image(),
-                Record::Checkpoint(id, _) => bases.contains(id),
-                Record::SecretsAuthority { .. } => needs("authority"),
-                Record::Claims(_) => needs("claims"),
-                _ => false,
-            }
-    });
-    Ok(objects)
+/// The part of a backup that a restore is asked for.
+pub(crate) struct Filter<'a> {
+    pub(crate) tenant: Option<&'a Tenant>,
+    /// Names or IDs, each of which may begin with `KIND:`. Without any, all objects are chosen.
+    pub(crate) only: &'a [String],
+    pub(crate) machines: &'a Machines,
 }
 
-/// Returns whether a user's text names an object, or the machine of a checkpoint. It may begin with `KIND:`.
-fn is_named(Object { item, record }: &Object, tenant: Option<&Tenant>, given: &str) -> bool {
-    let given = given.strip_prefix(&format!("{}:", item.kind)).unwrap_or(given);
-    let ids: Vec<Uuid> = match record {
-        Record::Paused(id, _) => vec![*id.as_uuid()],
-        Record::Checkpoint(id, checkpoint) if item.kind == Kind::Checkpoint => {
-            checkpoint.machine.iter().map(MachineId::as_uuid).copied().chain([*id]).collect()
+/// The result of a filter.
+pub(crate) struct Selection {
+    pub(crate) objects: Vec<Object>,
+    /// The kinds and names of the objects that the request has named.
+    named: BTreeSet<(Kind, String)>,
+    /// The objects that would have been chosen, but that the backup lacks wholly or in part.
+    pub(crate) gaps: Vec<BackupProblem>,
+}
+
+/// The objects that the named ones bring along.
+#[derive(Default)]
+struct Needs {
+    images: HashSet<(Tenant, Digest)>,
+    /// IDs of checkpoints.
+    bases: HashSet<String>,
+    authorities: HashSet<Tenant>,
+    claims: HashSet<Tenant>,
+}
+
+impl Filter<'_> {
+    pub(crate) fn select(&self, mut objects: Vec<Object>, mut gaps: Vec<Gap>) -> Result<Selection, BackupError> {
+        if let Some(tenant) = self.tenant {
+            objects.retain(|object| object.item.tenant.as_ref() == Some(tenant));
+            gaps.retain(|gap| gap.tenant.as_ref().is_none_or(|own| own == tenant));
+            if objects.is_empty() && gaps.is_empty() {
+                return Err(BackupError::Choice(format!("the backup has nothing of tenant {tenant}")));
+            }
         }
-        Record::Job(id) => vec![id.0],
-        _ => Vec::new(),
-    };
-    let with_tenant = |tenant: &Tenant| format!("{tenant}/{given}") == item.name || format!("{tenant}/{}", item.name) == given;
-    item.name == given
-        || with_tenant(tenant.unwrap_or(&Tenant::default()))
-        || ShortId::parse(given).is_ok_and(|short| ids.iter().any(|id| short.matches(id)))
+
+        let mut named = BTreeSet::new();
+        for given in self.only {
+            let present = objects.iter().map(|object| (object.item.kind, &object.item.name));
+            let all = present.chain(gaps.iter().map(|gap| (gap.kind, &gap.name)));
+            let matching: Vec<_> = all.filter(|(kind, name)| self.is_match(given, *kind, name)).collect();
+            if matching.is_empty() {
+                return Err(BackupError::Choice(format!("the backup has no object {given:?}")));
+            }
+            named.extend(matching.into_iter().map(|(kind, name)| (kind, name.clone())));
+        }
+
+        if !self.only.is_empty() {
+            let is_named = |kind: Kind, name: &str| named.contains(&(kind, name.to_owned()));
+            let mut needs = Needs::default();
+            for object in objects.iter().filter(|object| is_named(object.item.kind, &object.item.name)) {
+                needs.add(object);
+            }
+            objects.retain(|object| is_named(object.item.kind, &object.item.name) || needs.includes(object));
+
+            // Format 1 does not say whose checkpoint is missing.
+            let has_machine = objects.iter().any(|object| object.item.kind == Kind::Paused);
+            let may_be_own = |gap: &Gap| has_machine && gap.kind == Kind::Checkpoint && !self.machines.contains_key(&gap.name);
+            gaps.retain(|gap| is_named(gap.kind, &gap.name) || needs.bases.contains(&gap.name) || may_be_own(gap));
+        }
+
+        let problem = |gap: Gap| BackupProblem { kind: gap.kind.to_string(), name: gap.name, cause: gap.cause };
+        Ok(Selection { objects, named, gaps: gaps.into_iter().map(problem).collect() })
+    }
+
+    /// Returns whether a user's text names an object or its machine.
+    fn is_match(&self, given: &str, kind: Kind, name: &str) -> bool {
+        let machine = self.machines.get(name).filter(|_| matches!(kind, Kind::Paused | Kind::Checkpoint));
+        let as_machine = given.strip_prefix("machine:").filter(|_| machine.is_some());
+        let given = given.strip_prefix(&format!("{kind}:")).or(as_machine).unwrap_or(given);
+
+        let tenant = self.tenant.cloned().unwrap_or_default();
+        let is_name = |name: &str| name == given || format!("{tenant}/{given}") == name || format!("{tenant}/{name}") == given;
+        if is_name(name) || machine.and_then(|machine| machine.full_name()).is_some_and(|name| is_name(&name)) {
+            return true;
+        }
+
+        let Ok(short) = ShortId::parse(given) else { return false };
+        let own_id = name.parse::<Uuid>().ok().filter(|_| matches!(kind, Kind::Paused | Kind::Checkpoint | Kind::Job));
+        own_id.is_some_and(|id| short.matches(&id)) || machine.is_some_and(|machine| short.matches(machine.id.as_uuid()))
+    }
+}
+
+impl Selection {
+    /// Returns whether the request has named an object.
+    pub(crate) fn is_named(&self, item: &Item) -> bool {
+        self.named.contains(&(item.kind, item.name.clone()))
+    }
+
+    /// Gives another name to the one template, volume or paused machine that the request has named.
+    pub(crate) fn rename(&mut self, text: &str) -> Result<(), BackupError> {
+        let named: Vec<_> = self.named.iter().filter(|(kind, _)| *kind != Kind::Checkpoint).cloned().collect();
+        let [(kind, name)] = &named[..] else {
+            return Err(BackupError::Rename(format!("{} objects that have a name are chosen", named.len())));
+        };
+        if matches!(kind, Kind::Template | Kind::Tag) {
+            // The new template needs none of the image's other names.
+            self.objects.retain(|object| object.item.kind == *kind && object.item.name == *name);
+        }
+
+        // If the backup lacks the object, it is among the gaps.
+        if let Some(object) = self.objects.iter_mut().find(|object| object.item.kind == *kind && object.item.name == *name) {
+            rename(object, text).map_err(BackupError::Rename)?;
+            self.named.insert((object.item.kind, object.item.name.clone()));
+        }
+        Ok(())
+    }
+}
+
+impl Needs {
+    fn add(&mut self, Object { item, record }: &Object) {
+        let Some(tenant) = &item.tenant else { return };
+        let history: Option<History> = match record {
+            Record::Template(_) | Record::Tag(_) => {
+                self.images.extend(item.images.first().map(|image| (tenant.clone(), *image)));
+                return;
+            }
+            Record::Secret(..) => {
+                self.authorities.insert(tenant.clone());
+                return;
+            }
+            Record::Paused(_, text) => {
+                serde_json::from_str::<MachineRecord>(text.expose()).ok().and_then(|record| record.history)
+            }
+            Record::Checkpoint(_, checkpoint) => serde_json::from_str(checkpoint.history.expose()).ok().flatten(),
+            _ => return,
+        };
+
+        self.authorities.insert(tenant.clone());
+        self.claims.insert(tenant.clone());
+        self.bases.extend(history.iter().flat_map(|history| node::history::bases(tenant, history)).map(|id| id.to_string()));
+    }
+
+    fn includes(&self, Object { item, record }: &Object) -> bool {
+        let Some(tenant) = &item.tenant else { return false };
+        let has_image = item.images.first().is_some_and(|image| self.images.contains(&(tenant.clone(), *image)));
+        match record {
+            Record::Tag(_) => has_image,
+            Record::Template(name) => has_image && catalog::Kind::of(name).is_generated(),
+            Record::Checkpoint(..) => self.bases.contains(&item.name),
+            Record::SecretsAuthority { .. } => self.authorities.contains(tenant),
+            Record::Claims(_) => self.claims.contains(tenant),
+            _ => false,
+        }
+    }
+}
+
+/// Renames an object within its tenant, or returns the reason why that is impossible.
+fn rename(Object { item, record }: &mut Object, text: &str) -> Result<(), String> {
+    let tenant = item.tenant.clone().unwrap_or_default();
+    let new = FullName::parse_of(text, &tenant).map_err(|error| error.to_string())?;
+    if new.tenant != tenant {
+        return Err(format!("the object must stay in tenant {tenant}"));
+    }
+
+    match record {
+        Record::Template(_) | Record::Tag(_) => {
+            if catalog::Kind::of(&new.name) != catalog::Kind::Template {
+                return Err(format!("{new} has the form of the names that farfork generates"));
+            }
+            item.kind = Kind::Template;
+            item.name = new.to_string();
+            *record = Record::Template(new.name);
+        }
+        Record::Volume(..) => {
+            // The original may still exist, and its token must not open the copy.
+            item.name = new.to_string();
+            *record = Record::Volume(new.name, VolumeRecord { id: Uuid::now_v7(), token: generate_secret() });
+        }
+        Record::Paused(_, stored) => {
+            machine_name(text, &tenant).map_err(|error| error.to_string())?;
+            *stored = machine_record::with_name(stored, &new.name).ok_or("the machine's record is invalid")?;
+        }
+        _ => return Err(format!("{} {} cannot be renamed", item.kind, item.name)),
+    }
+    Ok(())
 }

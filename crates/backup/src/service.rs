@@ -14,15 +14,17 @@ use node::NodeError;
 use store::Store;
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
-use types::{FullName, Tenant};
+use types::Tenant;
 use uuid::Uuid;
 
 use crate::context::{CancelOnDrop, Cancellation, Services, blocking};
 use crate::create::Creation;
+use crate::manifest::Gap;
+use crate::plan::Planner;
 use crate::restore::Restore;
-use crate::select::select;
+use crate::select::{Filter, Selection};
 use crate::sources::Sources;
-use crate::{BackupError, Repository, passphrase_of};
+use crate::{BackupError, Repository, objects, passphrase_of};
 
 /// Interval at which the data of templates whose restore was interrupted is fetched again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
@@ -33,6 +35,15 @@ pub struct Backups {
     sources: Arc<Sources>,
     creating: Arc<Mutex<()>>,
     restoring: Mutex<()>,
+}
+
+/// A backup that is about to be restored.
+struct Opened {
+    repository: Arc<Repository>,
+    id: Uuid,
+    selection: Selection,
+    /// The objects that a restore without the passphrase leaves out.
+    encrypted: Vec<BackupProblem>,
 }
 
 impl Backups {
@@ -95,45 +106,47 @@ impl Backups {
             (!request.no_passphrase).then(|| passphrase(&member, &request.from)).transpose()?,
             caller.tenant_for(request.tenant.as_deref())?,
         );
-        let RestoreRequest { from, backup, only, take_over: takes_over, .. } = request;
-        let is_named = !only.is_empty();
-        let (repository, described, objects, encrypted) = blocking(move || {
-            let repository = Arc::new(Repository::open(&from.url, &from.variables)?);
-            let manifest = repository.find(backup.as_deref())?;
-            let (objects, mut encrypted) = match passphrase {
-                Some(passphrase) => (manifest.objects(&passphrase)?, Vec::new()),
-                None => manifest.plain_objects(),
-            };
-            encrypted.retain(|item| only.is_empty() && (tenant.is_none() || item.tenant == tenant));
-            let encrypted: Vec<_> = encrypted.iter().map(|item| item.problem("it needs the passphrase")).collect();
-            let mut described = manifest.describe();
-            described
-                .missing
-                .retain(|lacking| !is_named && tenant.as_ref().is_none_or(|tenant| may_belong_to(lacking, tenant)));
-            Ok((repository, described, select(objects, tenant.as_ref(), &only)?, encrypted))
-        })
-        .await?;
+        let is_named = !request.only.is_empty();
+        let is_renamed = request.new_name.is_some();
+        let takes_over = request.take_over;
+        let is_dry_run = request.dry_run;
+        let Opened { repository, id, selection, encrypted } =
+            blocking(move || open(&request, passphrase.as_ref(), tenant.as_ref())).await?;
+
         let this = Arc::clone(self);
-        // The new credentials may be what an earlier restore is waiting for.
-        self.sources.add(&repository);
+        if !is_dry_run {
+            // The new credentials may be what an earlier restore is waiting for.
+            self.sources.add(&repository);
+        }
         run_to_completion(async move {
             let _turn = this.restoring.lock().await;
-            this.sources.add(&repository);
-            let unadopted = this.services.bucket.unadopted().await?;
-            let restore = Restore {
-                services: &this.services,
+            if !is_dry_run {
+                this.sources.add(&repository);
+            }
+
+            let services = &this.services;
+            let unadopted = services.bucket.unadopted().await?;
+            let planner = Planner {
+                services,
                 member: &member,
                 store: &store,
-                repository,
+                repository: &repository,
                 unadopted,
                 takes_over,
                 is_named,
+                is_renamed,
             };
-            let mut answer = restore.run(described.id, objects).await?;
+            let restore = Restore { services, member: &member, store: &store, repository: &repository, selection, is_dry_run };
+            let outcome = restore.run(id, &planner).await;
+
+            let source = Arc::clone(&repository);
+            blocking(move || Ok(source.remember_damage())).await?;
+
+            let mut answer = outcome?;
             answer.skipped.extend(encrypted);
-            let explain = |of: BackupProblem| BackupProblem { cause: format!("at the time of the backup, {}", of.cause), ..of };
-            answer.failed.extend(described.missing.into_iter().map(explain));
-            tracing::info!(id = %answer.backup, restored = ?answer.restored, failed = answer.failed.len(), "restored a backup");
+            if !is_dry_run {
+                tracing::info!(%id, restored = ?answer.restored, failed = answer.failed.len(), "restored a backup");
+            }
             Ok(answer)
         })
         .await
@@ -158,9 +171,34 @@ impl Backups {
     }
 }
 
-/// Returns whether an object that a backup lacks may be a tenant's. A name tells its tenant, and an ID does not.
-fn may_belong_to(lacking: &BackupProblem, tenant: &Tenant) -> bool {
-    lacking.name.parse::<Uuid>().is_ok() || FullName::parse(&lacking.name).is_ok_and(|name| name.tenant == *tenant)
+/// Reads the backup of a request, and chooses its objects. Blocks.
+fn open(request: &RestoreRequest, passphrase: Option<&Passphrase>, tenant: Option<&Tenant>) -> Result<Opened, BackupError> {
+    let repository = Arc::new(Repository::open(&request.from.url, &request.from.variables)?);
+    let manifest = repository.find(request.backup.as_deref())?;
+    let (objects, unreadable) = match passphrase {
+        Some(passphrase) => (manifest.objects(passphrase)?, Vec::new()),
+        None => manifest.plain_objects(),
+    };
+
+    let mut gaps = manifest.gaps();
+    let mut encrypted = Vec::new();
+    for item in unreadable.into_iter().filter(|item| tenant.is_none() || item.tenant.as_ref() == tenant) {
+        let cause = "it needs the passphrase".to_owned();
+        if request.only.is_empty() {
+            encrypted.push(item.problem(cause));
+        } else {
+            gaps.push(Gap { kind: item.kind, tenant: item.tenant.clone(), name: item.name.clone(), cause });
+        }
+    }
+
+    // In format 1, only the records tell the machines.
+    let mut machines = objects::machines(&objects);
+    machines.extend(manifest.summary.machines.clone());
+    let mut selection = Filter { tenant, only: &request.only, machines: &machines }.select(objects, gaps)?;
+    if let Some(name) = &request.new_name {
+        selection.rename(name)?;
+    }
+    Ok(Opened { repository, id: manifest.summary.id, selection, encrypted })
 }
 
 fn passphrase(member: &Membership, location: &BackupLocation) -> Result<Passphrase, BackupError> {

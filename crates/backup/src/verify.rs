@@ -24,8 +24,8 @@ pub struct Verifier<'a> {
 #[derive(Debug, Default)]
 struct Checked {
     intact: HashSet<Key>,
-    /// Images, each with its damage.
-    images: HashMap<Digest, Option<String>>,
+    /// The intact images. A damaged one is read again, since it may have been healed.
+    images: HashSet<Digest>,
 }
 
 impl<'a> Verifier<'a> {
@@ -53,40 +53,51 @@ impl<'a> Verifier<'a> {
         Ok(damaged)
     }
 
-    fn damage_of(&mut self, item: &Item) -> Result<Option<String>, BucketError> {
+    pub(crate) fn damage_of(&mut self, item: &Item) -> Result<Option<String>, BucketError> {
         let Some(tenant) = &item.tenant else { return Ok(None) };
-        let bucket = &self.repository.bucket;
-        if !self.tenants.contains_key(tenant) {
-            bucket.refresh_leniently(tenant)?;
-            self.tenants.insert(tenant.clone(), Checked::default());
-        }
-        for image in &item.images {
-            if !self.tenants[tenant].images.contains_key(image) {
-                let mut blobs = Vec::new();
-                let walked = Walk::new(bucket, tenant, None).visit(*image, &mut |blob| blobs.push(blob));
-                let damage = damage(walked.and_then(|_| self.read(tenant, blobs)))?;
-                self.tenants.entry(tenant.clone()).or_default().images.insert(*image, damage);
-            }
-            if let Some(damage) = &self.tenants[tenant].images[image] {
-                return Ok(Some(damage.clone()));
-            }
-        }
-        damage(self.read(tenant, item.parts.concat()))
+        self.damage_in(tenant, &item.images, &item.parts)
     }
 
-    /// Reads the blobs that have not been read yet.
-    fn read(&mut self, tenant: &Tenant, blobs: Vec<Digest>) -> Result<(), BucketError> {
+    /// Returns the first damage in an object's data. Reading continues after it, so that the catalog learns of all invalid records.
+    pub(crate) fn damage_in(
+        &mut self,
+        tenant: &Tenant,
+        images: &[Digest],
+        parts: &[Vec<Digest>],
+    ) -> Result<Option<String>, BucketError> {
+        let bucket = &self.repository.bucket;
+        bucket.learn(tenant, &[])?;
+
+        let mut first = self.read(tenant, &parts.concat())?;
+        for image in images {
+            if self.tenants[tenant].images.contains(image) {
+                continue;
+            }
+
+            let mut blobs = Vec::new();
+            let walked = Walk::new(bucket, tenant, None).visit(*image, &mut |blob| blobs.push(blob));
+            let found = damage(walked.map(drop))?.or(self.read(tenant, &blobs)?);
+            if found.is_none() {
+                self.tenants.entry(tenant.clone()).or_default().images.insert(*image);
+            }
+            first = first.or(found);
+        }
+        Ok(first)
+    }
+
+    /// Reads the blobs that are not known to be intact, and returns the first damage.
+    fn read(&mut self, tenant: &Tenant, blobs: &[Digest]) -> Result<Option<String>, BucketError> {
         let intact = &mut self.tenants.entry(tenant.clone()).or_default().intact;
+        let mut first = None;
         for batch in blobs.chunks(BATCH) {
             let wanted: Vec<Digest> = batch.iter().copied().filter(|blob| !intact.contains(&Key::from(*blob))).collect();
-            self.repository.bucket.read(tenant, &wanted, &mut |blob| {
+            let found = damage(self.repository.bucket.read(tenant, &wanted, &mut |blob| {
                 self.read_bytes += if intact.insert(Digest::of(blob).into()) { blob.len() as u64 } else { 0 };
-            })?;
-            if let Some(lost) = wanted.iter().find(|blob| !intact.contains(&Key::from(**blob))) {
-                return Err(BucketError::Missing { key: format!("with blob {lost}") });
-            }
+            }))?;
+            let lost = wanted.iter().find(|blob| !intact.contains(&Key::from(**blob)));
+            first = first.or(found).or_else(|| lost.map(|blob| format!("no pack has blob {blob}")));
         }
-        Ok(())
+        Ok(first)
     }
 }
 

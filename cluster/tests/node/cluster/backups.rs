@@ -97,7 +97,7 @@ fn real_damage_is_named_and_everything_else_is_restored() {
 
     // A machine is not added while it runs, and the backups of another cluster are neither pruned nor taken for granted.
     old.json(&["resume", &machine]);
-    let again = old.json(&["restore", place, "--passphrase-file", phrase, "--take-over", "--only", &machine]);
+    let again = json_with(old, 5, &["restore", place, "--passphrase-file", phrase, "--take-over", "--only", &machine]);
     assert_eq!(again["skipped"][0]["cause"], "it is running");
     // One that has been taken over comes back only by name.
     new.json(&["kill", &machine]);
@@ -361,7 +361,7 @@ fn backup_without_a_voter_keeps_the_earlier_ones() {
     let backup = ["backup", work.path().to_str().unwrap(), "--keep", "1"];
     cluster.node(2).json(&backup);
     cluster.crash(2);
-    let second = cluster.node(0).json(&backup);
+    let second = json_with(cluster.node(0), 5, &backup);
     assert_eq!(second["removed"], json!([]), "only the first backup has the template");
     assert!(second["warning"].as_str().unwrap().contains("node-2"), "{second}");
 }

@@ -29,7 +29,8 @@ pub struct BackupLocation {
 pub struct BackupRequest {
     /// Destination.
     pub to: BackupLocation,
-    /// Number of this cluster's backups to keep there, including the new one. By default all are kept.
+    /// Number of this cluster's complete and sound backups to keep there, including the new one. Their data is read to check that.
+    /// By default all are kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1)]
     pub keep: Option<u32>,
@@ -72,11 +73,17 @@ pub struct BackupAnswer {
     /// IDs of the earlier backups that were removed.
     #[schema(value_type = Vec<String>)]
     pub removed: Vec<Uuid>,
-    /// Bytes that their removal has freed.
+    /// Earlier backups that stay without counting towards `keep`, because they are incomplete or damaged.
+    #[serde(default)]
+    pub uncounted: Vec<BackupProblem>,
+    /// Bytes that were freed in the destination.
     pub freed_bytes: u64,
     /// Why earlier backups or their data were kept although `keep` was given.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
+    /// Whether `keep` was not carried out completely. `warning` has the reason.
+    #[serde(default)]
+    pub retention_failed: bool,
 }
 
 /// Request to restore a backup into the cluster.
@@ -100,6 +107,12 @@ pub struct RestoreRequest {
     /// Restores only what needs no passphrase: templates, tags, volumes and jobs. Nothing then shows that the backup is authentic.
     #[serde(default)]
     pub no_passphrase: bool,
+    /// New name for the one template, volume or paused machine that `only` chooses.
+    #[serde(default, rename = "as", skip_serializing_if = "Option::is_none")]
+    pub new_name: Option<String>,
+    /// Reports what would be restored, and verifies its data, without changing the cluster.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dry_run: bool,
 }
 
 /// Result of a restore.
@@ -119,4 +132,25 @@ pub struct RestoreAnswer {
     /// IDs of the paused machines that cannot be resumed before a restore with `take_over`.
     #[schema(value_type = Vec<String>)]
     pub held: Vec<Uuid>,
+    /// The objects that `restored` counts.
+    #[serde(default)]
+    pub objects: Vec<RestoredObject>,
+    /// Number of the objects in `skipped` that `only` has named.
+    #[serde(default)]
+    pub named_skipped: u64,
+    /// Whether this is the result of a dry run, which has changed nothing.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// An object that a restore has added to the cluster.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct RestoredObject {
+    /// Kind of the object, such as `user` or `volume`.
+    pub kind: String,
+    /// Its name or ID.
+    pub name: String,
+    /// The rights of a user, or the name of a machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub detail: Option<String>,
 }

@@ -27,7 +27,9 @@ mod users;
 mod volume;
 
 pub use audit::{Asked, AuditAnswer, AuditQuery, Line};
-pub use backup::{Backup, BackupAnswer, BackupLocation, BackupProblem, BackupRequest, RestoreAnswer, RestoreRequest};
+pub use backup::{
+    Backup, BackupAnswer, BackupLocation, BackupProblem, BackupRequest, RestoreAnswer, RestoreRequest, RestoredObject,
+};
 pub use bucket::BucketAnswer;
 pub use build::{BaseTemplate, BuildEvent, BuildSource, BuildStart, Built, ClusterBuildRequest, DockerfileSource, PruneAnswer};
 pub use cluster::{

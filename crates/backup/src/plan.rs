@@ -1,0 +1,276 @@
+//! Decides how to restore an object. Nothing is changed here, so a dry run makes the same decisions as a restore.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use api::ErrorCode;
+use bucket::Subject;
+use control::State;
+use control::catalog::{Catalog, names};
+use control::command::Command;
+use control::state::{Claim, ClaimKey, ImageKey, Job, JobId, OutputGroup, StoredSecret, TenantStep};
+use machines::names::Reservation;
+use membership::{Membership, OperationError};
+use storage::import::{CheckpointRecord, VolumeRecord, derived_key, unused_key};
+use store::Store;
+use types::{Digest, FullName, MachineId, Secret, Tenant};
+use uuid::Uuid;
+
+use crate::context::{Services, blocking, now_unix_ms};
+use crate::manifest::{self, Item, Record};
+use crate::{Repository, machine_record};
+
+pub(crate) const IS_RUNNING: &str = "it is running";
+const NAME_IS_TAKEN: &str = "the cluster has another one of this name";
+
+/// The decision about one object.
+pub(crate) enum Plan<'a> {
+    /// The cluster has it.
+    Unchanged,
+    /// It is not restored, for this reason.
+    Skip(&'static str),
+    /// Another machine has this name, so neither the machine nor its checkpoints are restored.
+    NameTaken(MachineId, String),
+    Apply(Change<'a>),
+}
+
+/// A change to the cluster. Where `is_new` is false, it completes an object that the cluster lists.
+pub(crate) enum Change<'a> {
+    Propose(Box<Command>),
+    Claims(Vec<(ClaimKey, Claim)>),
+    Template {
+        name: FullName,
+        is_new: bool,
+    },
+    /// Stores a lost or damaged image under this name.
+    Copy(FullName),
+    Volume(FullName, VolumeRecord),
+    Checkpoint(Uuid, CheckpointRecord),
+    Paused {
+        id: MachineId,
+        record: Secret,
+        once: Uuid,
+        is_new: bool,
+        name: Option<Reservation<'a>>,
+    },
+    Job {
+        id: JobId,
+        job: Box<Job>,
+        is_new: bool,
+    },
+}
+
+/// Compares the objects of a backup with the cluster.
+pub(crate) struct Planner<'a> {
+    pub(crate) services: &'a Services,
+    pub(crate) member: &'a Membership,
+    pub(crate) store: &'a Arc<Store>,
+    pub(crate) repository: &'a Arc<Repository>,
+    /// Items in the bucket that the cluster has yet to adopt, with their images.
+    pub(crate) unadopted: BTreeMap<bucket::Item, Digest>,
+    pub(crate) takes_over: bool,
+    /// Whether the request has named the objects.
+    pub(crate) is_named: bool,
+    /// Whether the request has given an object another name.
+    pub(crate) is_renamed: bool,
+}
+
+impl<'a> Planner<'a> {
+    pub(crate) async fn plan(&self, item: &Item, record: Record) -> Result<Plan<'a>, OperationError> {
+        let state = self.member.read().await?;
+        let tenant = item.tenant.clone().unwrap_or_default();
+        let full = |name| FullName { tenant: tenant.clone(), name };
+        if self.is_left_to_bucket(item, &tenant, &record) {
+            return Ok(Plan::Skip("the cluster is adopting the version in its bucket"));
+        }
+
+        let secrets = state.tenants.secrets.get(&tenant);
+        Ok(match record {
+            Record::User { name, credential, rights, expires_unix_ms } => {
+                let lasts_ms = expires_unix_ms.map(|expires| expires.saturating_sub(now_unix_ms()));
+                if lasts_ms == Some(0) {
+                    return Ok(Plan::Skip("its access has expired"));
+                }
+                let is_same = state.users.get(&name).map(|user| user.credential == credential && user.rights == rights);
+                propose_unless(is_same, Command::AddUser { name, credential, rights, lasts_ms })
+            }
+            Record::Quota(quota) => {
+                let is_same = state.tenants.quotas.get(&item.tenant).map(|other| *other == quota);
+                propose_unless(is_same, Command::Tenants(TenantStep::SetQuota(item.tenant.clone(), quota)))
+            }
+            Record::SecretsAuthority { certificate, key } => {
+                let is_same = secrets.map(|secrets| secrets.certificate == certificate);
+                propose_unless(is_same, Command::Tenants(TenantStep::AddAuthority(tenant, certificate, key)))
+            }
+            Record::Secret(name, secret) => {
+                let is_same =
+                    secrets.and_then(|secrets| secrets.named.get(&name)).map(|other: &StoredSecret| *other == *secret);
+                propose_unless(is_same, Command::Tenants(TenantStep::SetSecret(tenant, name, secret)))
+            }
+            Record::Value(key, value) => {
+                let is_same = state.records.values.get(&(tenant.clone(), key.clone())).map(|other| **other == value);
+                let change = control::state::RecordChange { key, old: None, new: Some(value) };
+                propose_unless(is_same, Command::Records(tenant, vec![change]))
+            }
+            Record::Claims(claims) => missing_claims(&state, claims),
+            Record::Template(name) => self.template(&state, &key_of(item)?, full(name)),
+            Record::Tag(name) => {
+                let digest = key_of(item)?.digest;
+                let is_same = Membership::template(&state, &full(name.clone())).map(|other| other == digest);
+                propose_unless(is_same, Command::PutTemplate { tenant, name, digest })
+            }
+            Record::Volume(name, record) => self.volume(&state, &key_of(item)?, full(name), record),
+            Record::Paused(id, record) => {
+                let key = key_of(item)?;
+                self.paused(&state, key, id, &record).await?
+            }
+            Record::Checkpoint(id, _) if state.histories.checkpoints.contains_key(&id) => {
+                self.copy_if_lost(&state, &key_of(item)?, names::checkpoint(&tenant, id))
+            }
+            Record::Checkpoint(id, record) => Plan::Apply(Change::Checkpoint(id, record)),
+            Record::Job(id) => self.job(&state, item, id, tenant).await?,
+        })
+    }
+
+    /// Returns whether adding an object could replace a later version in the bucket, or add a machine a second time.
+    fn is_left_to_bucket(&self, item: &Item, tenant: &Tenant, record: &Record) -> bool {
+        let image_of = |subject| self.unadopted.get(&bucket::Item { tenant: tenant.clone(), subject });
+        let differs = |subject| image_of(subject).is_some_and(|image| Some(image) != item.images.first());
+        match record {
+            Record::Template(name) | Record::Tag(name) => differs(Subject::Template(name.clone())),
+            Record::Volume(name, _) => differs(Subject::Volume(name.clone())),
+            Record::Paused(id, _) => image_of(Subject::Paused(*id)).is_some(),
+            _ => false,
+        }
+    }
+
+    fn template(&self, state: &State, key: &ImageKey, name: FullName) -> Plan<'a> {
+        let listed = Membership::template(state, &name);
+        let stored = self.store.entry(&name);
+        if listed.or(stored.as_ref().and_then(|entry| entry.digest)).is_some_and(|other| other != key.digest) {
+            return Plan::Skip(NAME_IS_TAKEN);
+        }
+        if listed.is_some() && stored.is_none_or(|entry| entry.origin.is_none()) {
+            return self.copy_if_lost(state, key, name);
+        }
+        Plan::Apply(Change::Template { name, is_new: listed.is_none() })
+    }
+
+    fn volume(&self, state: &State, key: &ImageKey, name: FullName, record: VolumeRecord) -> Plan<'a> {
+        match state.volumes.get(&name) {
+            Some(volume) if volume.digest == key.digest => self.copy_if_lost(state, key, names::volume_version(key)),
+            Some(volume) if volume.id == record.id => Plan::Skip("it has been written to since the backup"),
+            Some(_) => Plan::Skip(NAME_IS_TAKEN),
+            None => Plan::Apply(Change::Volume(name, record)),
+        }
+    }
+
+    async fn paused(&self, state: &State, key: ImageKey, id: MachineId, record: &Secret) -> Result<Plan<'a>, OperationError> {
+        let listed = state.paused.get(&id);
+        let wanted_name = machine_record::name(record);
+        match listed {
+            Some(paused) if paused.image != key => return Ok(Plan::Skip("it has run since the backup")),
+            Some(paused) if self.is_renamed && machine_record::name(&paused.record) != wanted_name => {
+                return Ok(Plan::Skip("the cluster has it under another name"));
+            }
+            Some(paused) if self.takes_over && machine_record::is_held(&paused.record) => {}
+            Some(_) => return Ok(self.copy_if_lost(state, &key, names::paused(id, &key))),
+            None if self.services.locator.find(id, None).await?.is_some() => return Ok(Plan::Skip(IS_RUNNING)),
+            None if !self.is_named && self.services.local.machine(id).is_ok() => {
+                return Ok(Plan::Skip("it has run and ended since the backup; to restore it again, name it"));
+            }
+            None => {}
+        }
+
+        // All nodes take a machine over under one key, so repeating a restore does not bring back one that has run since.
+        let first = derived_key(format!("take over {id} {}", key.digest).as_bytes());
+        let once = match unused_key(state, first) {
+            Some(once) if self.takes_over => once,
+            None if !self.is_named => {
+                return Ok(Plan::Skip("it has been taken over before; to restore it again, name it"));
+            }
+            _ => Uuid::now_v7(),
+        };
+
+        let name = match wanted_name.filter(|_| listed.is_none()) {
+            None => None,
+            Some(name) => match self.services.locator.names().reserve(&key.tenant, &name).await {
+                Ok(reservation) => Some(reservation),
+                Err(error) if error.api_code() == ErrorCode::NameTaken => return Ok(Plan::NameTaken(id, name.clone())),
+                Err(error) => return Err(error),
+            },
+        };
+
+        // A held machine keeps the name that it was restored under.
+        let record = listed.map_or(record, |paused| &paused.record);
+        let record = machine_record::with_hold(record, !self.takes_over).ok_or_else(invalid)?;
+        Ok(Plan::Apply(Change::Paused { id, record, once, is_new: listed.is_none(), name }))
+    }
+
+    async fn job(&self, state: &State, item: &Item, id: JobId, tenant: Tenant) -> Result<Plan<'a>, OperationError> {
+        let encoded = read_part(self.repository, item, 0).await?;
+        let job = manifest::decode::<Job>(&encoded).filter(|job| job.spec.image.tenant == tenant).ok_or_else(invalid)?;
+        let listed = state.jobs.get(&id);
+        if listed.is_some_and(|other| !other.is_same_run(&job)) {
+            return Ok(Plan::Skip(NAME_IS_TAKEN));
+        }
+
+        let has_holder = |group: &OutputGroup| state.output_holders(group).iter().any(|node| state.nodes.contains_key(node));
+        let is_kept = listed.is_some_and(|listed| listed.output_groups(id).iter().all(has_holder));
+        // If the backup lists no outputs, nothing shows whether an earlier restore has stored all those of stopped tasks.
+        if is_kept && !job.output_groups(id).is_empty() {
+            return Ok(Plan::Unchanged);
+        }
+        Ok(Plan::Apply(Change::Job { id, job: Box::new(job), is_new: !is_kept }))
+    }
+
+    /// For an object that the cluster lists: its image is stored if no node that is up has it, or if this node's copy is damaged.
+    fn copy_if_lost(&self, state: &State, key: &ImageKey, file: FullName) -> Plan<'a> {
+        let is_here = self.store.entry(&file).is_some_and(|entry| entry.digest == Some(key.digest));
+        let is_intact = match is_here {
+            true => self.store.damage(&key.tenant, key.digest).is_none(),
+            false => !Catalog::of(state).repair_sources(key).is_empty(),
+        };
+        if is_intact { Plan::Unchanged } else { Plan::Apply(Change::Copy(file)) }
+    }
+}
+
+/// Reads one of the parts of an object.
+pub(crate) async fn read_part(repository: &Arc<Repository>, item: &Item, number: usize) -> Result<Vec<u8>, OperationError> {
+    let repository = Arc::clone(repository);
+    let tenant = item.tenant.clone().unwrap_or_default();
+    let blobs = item.parts.get(number).ok_or_else(invalid)?.clone();
+    blocking(move || {
+        repository.bucket.learn(&tenant, &[])?;
+        Ok(repository.read_part(&tenant, &blobs)?)
+    })
+    .await
+}
+
+pub(crate) fn key_of(item: &Item) -> Result<ImageKey, OperationError> {
+    item.tenant
+        .clone()
+        .zip(item.images.first().copied())
+        .map(|(tenant, digest)| ImageKey { tenant, digest })
+        .ok_or_else(invalid)
+}
+
+pub(crate) fn invalid() -> OperationError {
+    OperationError::new(ErrorCode::BadImage, "its record in the backup is invalid", "restore another backup")
+}
+
+/// Plans a command, unless the cluster has the object. `is_same` says whether that is the backup's.
+fn propose_unless<'a>(is_same: Option<bool>, command: Command) -> Plan<'a> {
+    match is_same {
+        Some(true) => Plan::Unchanged,
+        Some(false) => Plan::Skip(NAME_IS_TAKEN),
+        None => Plan::Apply(Change::Propose(Box::new(command))),
+    }
+}
+
+fn missing_claims<'a>(state: &State, mut claims: Vec<(ClaimKey, Claim)>) -> Plan<'a> {
+    let lacks_result =
+        |own: &Claim, claim: &Claim| own.request == claim.request && own.result.is_none() && claim.result.is_some();
+    claims.retain(|(key, claim)| state.histories.claims.get(key).is_none_or(|own| lacks_result(own, claim)));
+    if claims.is_empty() { Plan::Unchanged } else { Plan::Apply(Change::Claims(claims)) }
+}
