@@ -1,15 +1,24 @@
 //! Chooses the node for a build.
 
+use std::path::Path;
+
 use control::state::Node;
 use membership::OperationError;
 use membership::capacity::Phase;
 use membership::labels::{self, has_nat};
+use rootfs::boot_files::BootFiles;
 use types::{Digest, NodeId};
 
 use crate::Builds;
 
 impl Builds {
-    /// Returns another node to run a build on: a node with NAT if this node has none, or any if this one is cordoned.
+    /// Whether a directory has the guest files that every build boots.
+    #[must_use]
+    pub fn has_guest_files(directory: &Path) -> bool {
+        BootFiles::find(directory, None, None).is_ok()
+    }
+
+    /// Returns another node to run a build on: a node with NAT if this node has none, or any if this one takes no builds.
     ///
     /// # Errors
     /// [`OperationError`] if the node is not in a cluster.
@@ -26,7 +35,7 @@ impl Builds {
     /// Returns the other node that runs builds on this base, or `None` if this node runs them. All nodes choose the same one.
     pub(crate) fn node_for_base(&self, base: &str, prefers_nat: bool) -> Option<NodeId> {
         let state = self.local.member().ok()?.consensus.stale();
-        let able = state.nodes.iter().filter(|(_, node)| takes_builds(node) && node.facts.labels.contains_key(labels::BUILDS));
+        let able = state.nodes.iter().filter(|(_, node)| takes_builds(node));
         let chosen =
             able.min_by_key(|(id, node)| (prefers_nat && !has_nat(node), Digest::of(format!("{base}{id}").as_bytes())));
         chosen.map(|(id, _)| *id).filter(|id| *id != self.local.id())
@@ -34,5 +43,5 @@ impl Builds {
 }
 
 fn takes_builds(node: &Node) -> bool {
-    node.is_open() && Phase::of(node) == Phase::Open
+    node.is_open() && Phase::of(node) == Phase::Open && node.facts.labels.contains_key(labels::BUILDS)
 }

@@ -15,7 +15,7 @@ pub const FORMAT_2: &str = "farfork-job-format-2";
 pub const FORMAT_3: &str = "farfork-job-format-3";
 /// Label of a node that supports payload format 4.
 pub const FORMAT_4: &str = "farfork-job-format-4";
-/// Label of a node that builds templates from images and Dockerfiles.
+/// Label of a node that builds templates from images and Dockerfiles, which needs guest files.
 pub const BUILDS: &str = "farfork-builds";
 /// Label of a node that can connect tasks to a guest network.
 pub const NETWORK: &str = "farfork-job-network";
@@ -32,7 +32,6 @@ pub fn of_node(engine: &dyn Engine) -> BTreeMap<String, String> {
         (FORMAT_2, true),
         (FORMAT_3, true),
         (FORMAT_4, true),
-        (BUILDS, engine.host().is_some()),
         (NETWORK, engine.check_guest_network().is_ok()),
         (NAT, engine.nat().is_some()),
         (FETCHES_FIRST, engine.host().is_some_and(|host| !host.can_watch_memory())),

@@ -62,6 +62,30 @@ fn mcp(node: &Node, tool: &str, arguments: Value) -> String {
 }
 
 #[test]
+fn real_node_without_guest_files_leaves_builds_to_others() {
+    let images = Images::start(false);
+    let no_guests = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::unstarted("builds", 2);
+    cluster.node_args = vec![linux::cpu(), "--suspect-after=10s".to_owned()];
+    if cluster.is_isolated() {
+        cluster.run_in(0, || images.registry.listen_here());
+    }
+
+    cluster.init(0);
+    cluster.node_env.push(("FARFORK_GUESTS", no_guests.path().to_owned()));
+    cluster.add_node(1, false);
+    cluster.wait_for_nodes(2, 1);
+    assert!(cluster.node(1).log().contains("leaves builds to others"));
+
+    // Each name has its own choice of node. A build that gets the registry's response has run on the node with guest files.
+    for tag in 0..10 {
+        let image = format!("docker://{}/team/app:missing-{tag}", images.registry.address());
+        let refused = cluster.node(1).cli(&["fork", &image]);
+        assert!(refused.err.contains("not found") && !refused.err.contains("guest files"), "{refused:?}");
+    }
+}
+
+#[test]
 fn real_each_task_has_its_own_image_and_a_missing_one_fails_only_its_tasks() {
     let (images, cluster) = cluster(2, &[]);
     // The images wait for each other.

@@ -8,6 +8,7 @@ use ::node::offer::ImageServer;
 use ::node::quic::{self, Credentials, Listener};
 use ::node::{DataDirectory, Engine, Network, kvm};
 use api::wire::cpu_kind;
+use builds::Builds;
 use control::place;
 use control::state::node::{VERSION, portable_label};
 use control::state::{Resources, format};
@@ -91,9 +92,28 @@ fn labels(settings: &Settings, engine: &dyn Engine) -> BTreeMap<String, String> 
         labels.insert(place::VCPU_MILLIS.to_owned(), settings.vcpu_millis.to_string());
     }
     labels.extend(membership::labels::of_node(engine));
+    if can_build(settings, engine) {
+        labels.extend([membership::labels::label(membership::labels::BUILDS)]);
+    }
     labels.entry(place::CPU.to_owned()).or_insert_with(|| cpu_kind(&engine.cpu()).to_owned());
     if let Some(portable) = engine.host().and_then(vm::Host::portable_cpu) {
         labels.entry(place::PORTABLE_CPU.to_owned()).or_insert_with(|| portable_label(portable));
     }
     labels
+}
+
+fn can_build(settings: &Settings, engine: &dyn Engine) -> bool {
+    if engine.host().is_none() {
+        return false;
+    }
+
+    let has_files = Builds::has_guest_files(&settings.guests);
+    if !has_files {
+        tracing::warn!(
+            directory = %settings.guests.display(),
+            remedy = "install farfork-guests or set FARFORK_GUESTS, then restart the node",
+            "the guest files are missing: this node leaves builds to others"
+        );
+    }
+    has_files
 }
