@@ -14,6 +14,7 @@ mod crowd;
 mod data;
 mod deploy;
 mod faults;
+mod hosts;
 mod lifecycle;
 mod limits;
 mod linux;

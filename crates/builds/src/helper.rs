@@ -21,8 +21,6 @@ use crate::{Build, BuildError, Builds, Options};
 
 /// Name of the tenant's directory that the helper owns and keeps layers in.
 pub(crate) const LAYERS: &str = "layers";
-/// First of the 2^24 user IDs of helpers. They lie right below those of workers.
-const FIRST_UID: u32 = 0x5F00_0000;
 /// Maximum size of all messages of a helper, in bytes.
 const MESSAGES_BYTES_MAX: u64 = 16 << 20;
 /// Free space in bytes below which a helper is killed, so that the node can still write its log. On a small file system it is a
@@ -95,7 +93,7 @@ impl Build<'_> {
     ) -> Result<File, BuildError> {
         let [a, b, c, ..] = *Digest::of(self.tenant.to_string().as_bytes()).as_bytes();
         let allows_private = self.builds.build_settings()?.allows_private || self.caller.rights == Some(Rights::ALL);
-        let request = Request { job, allows_private, uid: FIRST_UID + u32::from_be_bytes([0, a, b, c]) };
+        let request = Request { job, allows_private, uid: node::uid_of_helper(u32::from_be_bytes([0, a, b, c])) };
         let is_inherited = |name: &str| VARIABLES.iter().any(|known| name.eq_ignore_ascii_case(known));
         let mut command = Command::new("/proc/self/exe");
         command.arg0("farfork").arg(SUBCOMMAND).current_dir(self.directory(LAYERS)?).kill_on_drop(true);

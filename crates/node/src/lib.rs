@@ -65,3 +65,4 @@ pub use store::Store;
 pub use trust::{TrustError, TrustStore};
 pub use vm::Class;
 pub use vm::host::{available_memory, total_memory};
+pub use vm::jail::users::uid_of_helper;

@@ -6,6 +6,7 @@ use vm::Backend;
 use vm::jail::SEE_DOCTOR;
 
 use super::host::{Device, HostView};
+use super::trial::Problem;
 use super::{Item, Status};
 use crate::cli::size;
 use ::node::cpu::SLOWER;
@@ -17,7 +18,8 @@ const TASKS_PER_MACHINE: u64 = 4;
 /// Recommended size of the send and receive buffers of a node's UDP sockets.
 pub(super) const SOCKET_BUFFER_BYTES: u64 = 8 << 20;
 
-const NEWER_KERNEL: &str = "install a newer kernel: on Debian 12 linux-image-amd64 from bookworm-backports, on Ubuntu 22.04 linux-generic-hwe-22.04; Debian 13 and Ubuntu 24.04 have one";
+/// The oldest kernel that farfork is tested on.
+const OLDEST_TESTED_KERNEL: (u32, u32) = (6, 1);
 
 pub(super) fn all(host: &HostView) -> Vec<Item> {
     vec![
@@ -62,15 +64,17 @@ fn kvm(host: &HostView) -> Item {
     }
 }
 
-/// The end-to-end check: whether a machine starts.
+/// The end-to-end check: whether a machine starts, forks, freezes and is restored.
 fn machine(host: &HostView) -> Item {
     let needed = "a machine starts in its jail";
     match host.trial.as_ref().map(|trial| &trial.machine) {
         Some(Ok(took)) => ok("machine", format!("started in {} ms", took.as_millis()), needed),
         Some(Err(problem)) => {
             // A remedy that says to run `farfork doctor` is useless here, so point to the other checks.
-            let remedy = if problem.remedy == SEE_DOCTOR {
-                "follow the remedy for namespaces; other denials are in the kernel log: journalctl -k"
+            let remedy = if problem.denial.is_some() {
+                "follow the remedy for namespaces"
+            } else if problem.remedy == SEE_DOCTOR {
+                "follow the other remedies, and look for the cause in the kernel log: journalctl -k"
             } else {
                 &problem.remedy
             };
@@ -80,14 +84,18 @@ fn machine(host: &HostView) -> Item {
     }
 }
 
+/// Reports the kernel. Distributions backport features, so its version matters only as a hint after the self-test has failed.
 fn kernel(host: &HostView) -> Item {
-    let needed = "Linux 6.7 (PAGEMAP_SCAN)";
+    let needed = "the features of Linux 6.1";
     let Some(release) = host.text("/proc/sys/kernel/osrelease") else { return unknown("kernel", needed, "mount /proc") };
-    let mut parts = release.split(|c: char| !c.is_ascii_digit()).map(str::parse::<u32>);
-    match (parts.next(), parts.next()) {
-        (Some(Ok(major)), Some(Ok(minor))) if (major, minor) >= (6, 7) => ok("kernel", release, needed),
-        (Some(Ok(_)), Some(Ok(_))) => item("kernel", Status::Fail, release, needed, NEWER_KERNEL),
-        _ => item("kernel", Status::Warn, release, needed, "check that the kernel is 6.7 or newer"),
+
+    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|part| part.parse::<u32>().ok());
+    let is_old = numbers.next().zip(numbers.next()).is_some_and(|version| version < OLDEST_TESTED_KERNEL);
+    match host.trial.as_ref().map(|trial| &trial.machine) {
+        Some(Err(Problem { denial: None, .. })) if is_old => {
+            item("kernel", Status::Warn, release, needed, "install Linux 6.1 or newer, and reboot")
+        }
+        _ => ok("kernel", release, needed),
     }
 }
 
@@ -210,44 +218,13 @@ fn raise_tasks(group: &Path) -> String {
 
 fn namespaces(host: &HostView) -> Item {
     let needed = "namespaces for the workers' jail";
-    let is_zero = |path| host.number(path) == Some(0);
-    let by_apparmor = host.number("/proc/sys/kernel/apparmor_restrict_unprivileged_userns") == Some(1);
-    if is_zero("/proc/sys/user/max_user_namespaces") {
-        let remedy = "sysctl user.max_user_namespaces=15000";
-        return item("namespaces", Status::Fail, "user.max_user_namespaces is 0", needed, remedy);
-    }
-    let trial = host.trial.as_ref().map(|trial| &trial.machine);
-    // The result to report if namespaces are denied and none of the sysctls checked here explains why.
-    let by_module = || {
-        item(
-            "namespaces",
-            Status::Fail,
-            "denied by a security module or a container's seccomp filter",
-            needed,
-            "look for DENIED in the kernel log (journalctl -k): it names the profile, which has to allow user namespaces, as deploy/apparmor/farfork does",
-        )
-    };
-    let is_jail_refused = matches!(trial, Some(Err(problem)) if problem.is_refused && problem.remedy == SEE_DOCTOR);
-    if host.is_root() {
-        return if is_jail_refused { by_module() } else { ok("namespaces", "root may create them", needed) };
-    }
-    if is_zero("/proc/sys/kernel/unprivileged_userns_clone") {
-        let remedy = "sysctl kernel.unprivileged_userns_clone=1, or run as root";
-        return item("namespaces", Status::Fail, "kernel.unprivileged_userns_clone is 0", needed, remedy);
-    }
-    match trial {
-        _ if !by_apparmor && is_jail_refused => by_module(),
-        _ if !by_apparmor => ok("namespaces", "users may create them", needed),
-        Some(Ok(_)) => ok("namespaces", "an AppArmor profile allows them", needed),
-        trial => {
-            let is_refused = matches!(trial, Some(Err(problem)) if problem.is_refused);
-            let status = if is_refused { Status::Fail } else { Status::Warn };
-            let remedy = format!(
-                "load the AppArmor profile deploy/apparmor/farfork with the path {} in it; or run as root; or sysctl kernel.apparmor_restrict_unprivileged_userns=0",
-                host.program.display()
-            );
-            item("namespaces", status, "AppArmor forbids them to programs without a profile", needed, &remedy)
+    match host.trial.as_ref().map(|trial| &trial.machine) {
+        Some(Ok(_)) if host.is_root() => ok("namespaces", "root may create them", needed),
+        Some(Ok(_)) => ok("namespaces", "this user may create them", needed),
+        Some(Err(Problem { denial: Some(denial), .. })) => {
+            item("namespaces", Status::Fail, denial.cause.clone(), needed, &denial.remedy)
         }
+        Some(Err(_)) | None => item("namespaces", Status::Warn, "unknown", needed, "follow the remedy for machine"),
     }
 }
 

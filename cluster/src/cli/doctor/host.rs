@@ -13,8 +13,6 @@ use ::node::nat::firewall::{self, FirewallError, Obstacle};
 /// Host state that the checks inspect.
 pub(super) struct HostView {
     pub(super) root: PathBuf,
-    /// Path of this executable.
-    pub(super) program: PathBuf,
     pub(super) uid: u32,
     /// The CPU back end that a node would use and, if it fell back from KVM, the reason.
     pub(super) cpu: Result<(Backend, Option<HostError>), HostError>,
@@ -45,7 +43,6 @@ impl HostView {
         };
         Self {
             root: PathBuf::from("/"),
-            program: std::env::current_exe().unwrap_or_else(|_| PathBuf::from("farfork")),
             uid: rustix::process::geteuid().as_raw(),
             cpu,
             trial,

@@ -9,6 +9,7 @@ use super::checks::{SOCKET_BUFFER_BYTES, all};
 use super::host::HostView;
 use super::trial::{Problem, Trial};
 use super::{Item, Status, report, to_text};
+use ::node::kvm::Denial;
 use ::node::nat::firewall::{FirewallError, Obstacle};
 
 /// Returns a host that passes every check, for a non-root user.
@@ -21,7 +22,6 @@ fn good() -> (TempDir, HostView) {
         ("proc/sys/vm/overcommit_memory", "0"),
         ("proc/sys/vm/max_map_count", "262144"),
         ("proc/sys/kernel/pid_max", "4194304"),
-        ("proc/sys/user/max_user_namespaces", "15000"),
         ("proc/self/cgroup", "0::/farfork.service"),
         ("sys/fs/cgroup/farfork.service/cgroup.controllers", "cpuset cpu io memory pids"),
         ("sys/fs/cgroup/farfork.service/pids.max", "max"),
@@ -37,23 +37,11 @@ fn good() -> (TempDir, HostView) {
     let root = tree.path().to_owned();
     let trial = Some(Trial { machine: Ok(std::time::Duration::from_millis(90)), groups: Ok(()), has_userfaultfd: false });
     let cpu = Ok((Backend::Kvm, None));
-    (
-        tree,
-        HostView {
-            root,
-            program: "/opt/farfork".into(),
-            uid: 1000,
-            cpu,
-            trial,
-            nofile: Some(1 << 20),
-            nproc: None,
-            firewalls: None,
-        },
-    )
+    (tree, HostView { root, uid: 1000, cpu, trial, nofile: Some(1 << 20), nproc: None, firewalls: None })
 }
 
 fn problem<T>(found: &str, remedy: &str) -> Result<T, Problem> {
-    Err(Problem { found: found.to_owned(), remedy: remedy.to_owned(), is_refused: true })
+    Err(Problem { found: found.to_owned(), remedy: remedy.to_owned(), denial: None })
 }
 
 fn write(root: &Path, path: &str, text: &str) {
@@ -78,9 +66,6 @@ fn good_host_passes() {
 #[test]
 fn each_wrong_file_is_found_with_a_remedy() {
     let cases = [
-        ("kernel", "proc/sys/kernel/osrelease", "6.6.99", Status::Fail),
-        ("kernel", "proc/sys/kernel/osrelease", "5.10.0-28", Status::Fail),
-        ("kernel", "proc/sys/kernel/osrelease", "custom", Status::Warn),
         ("memory", "proc/meminfo", "MemAvailable: 1000 kB", Status::Fail),
         ("memory", "proc/meminfo", "MemAvailable: 900000 kB", Status::Warn),
         ("memory", "proc/meminfo", "nonsense", Status::Warn),
@@ -91,8 +76,6 @@ fn each_wrong_file_is_found_with_a_remedy() {
         ("pids", "sys/fs/cgroup/farfork.service/pids.max", "4915", Status::Warn),
         ("pids", "sys/fs/cgroup/farfork.service/pids.max", "100", Status::Fail),
         ("pids", "sys/fs/cgroup/pids.max", "100", Status::Fail),
-        ("namespaces", "proc/sys/user/max_user_namespaces", "0", Status::Fail),
-        ("namespaces", "proc/sys/kernel/unprivileged_userns_clone", "0", Status::Fail),
         ("seccomp", "proc/sys/kernel/seccomp/actions_avail", "kill_thread", Status::Fail),
         ("landlock", "sys/kernel/security/lsm", "capability,yama", Status::Warn),
         ("arp", "proc/sys/net/ipv4/neigh/default/gc_thresh3", "1024", Status::Warn),
@@ -191,30 +174,30 @@ fn the_limit_of_a_cgroup_of_version_1_counts_too() {
 
 #[test]
 fn host_fails_if_no_machine_starts() {
-    let (tree, mut host) = good();
+    let (_tree, mut host) = good();
     let refused = "the worker cannot be confined: dropping capabilities for good failed: Operation not permitted (os error 1)";
     host.trial.as_mut().unwrap().machine = problem(refused, vm::jail::SEE_DOCTOR);
     let item = found(&host, "machine");
     assert_eq!((item.status, item.found.as_str()), (Status::Fail, refused));
     assert!(item.remedy.is_some_and(|remedy| !remedy.contains("farfork doctor")), "the remedy must not point back to doctor");
     assert_eq!(report(&host).status, Status::Fail);
-    // A security profile may deny namespaces to any user, including root, on any distribution.
-    for uid in [1000, 0] {
-        host.uid = uid;
-        let item = found(&host, "namespaces");
-        assert!(item.status == Status::Fail && item.remedy.is_some_and(|remedy| remedy.contains("DENIED")), "{uid}");
-    }
-    host.uid = 1000;
-    // Ubuntu restricts user namespaces for non-root users. The machine still starts if an AppArmor profile allows them.
-    write(tree.path(), "proc/sys/kernel/apparmor_restrict_unprivileged_userns", "1");
+
+    let denial = Denial { cause: "a limit is 0".to_owned(), remedy: "raise it".to_owned() };
+    host.trial.as_mut().unwrap().machine.as_mut().unwrap_err().denial = Some(denial.clone());
     let item = found(&host, "namespaces");
-    assert_eq!(item.status, Status::Fail);
-    assert!(item.remedy.is_some_and(|remedy| remedy.contains("deploy/apparmor/farfork") && remedy.contains("/opt/farfork")));
-    host.trial.as_mut().unwrap().machine = Ok(std::time::Duration::from_millis(90));
-    assert_eq!(found(&host, "namespaces").status, Status::Ok);
-    host.uid = 0;
-    write(tree.path(), "proc/sys/user/max_user_namespaces", "0");
-    assert_eq!(found(&host, "namespaces").status, Status::Fail, "the limit applies to root too");
+    assert_eq!((item.status, item.found, item.remedy), (Status::Fail, denial.cause, Some(denial.remedy)));
+}
+
+#[test]
+fn the_kernel_version_counts_only_after_a_failure() {
+    for (release, after_failure) in [("5.14.0-503.el9", Status::Warn), ("6.1.0-60-amd64", Status::Ok), ("custom", Status::Ok)] {
+        let (tree, mut host) = good();
+        write(tree.path(), "proc/sys/kernel/osrelease", release);
+        assert_eq!(report(&host).status, Status::Ok, "{release}");
+
+        host.trial.as_mut().unwrap().machine = problem("memfd_create failed", vm::jail::SEE_DOCTOR);
+        assert_eq!(found(&host, "kernel").status, after_failure, "{release}");
+    }
 }
 
 #[test]
@@ -245,7 +228,6 @@ fn empty_tree_does_not_panic() {
     let tree = tempfile::tempdir().unwrap();
     let host = HostView {
         root: tree.path().to_owned(),
-        program: "/opt/farfork".into(),
         uid: 1000,
         cpu: Err(HostError::Missing { path: "/dev/kvm" }),
         trial: None,
@@ -255,9 +237,7 @@ fn empty_tree_does_not_panic() {
     };
     let report = report(&host);
     assert_eq!(report.status, Status::Fail);
-    for item in
-        report.items.iter().filter(|item| !matches!(item.id, "nofile" | "namespaces" | "firewall" | "arp" | "conntrack"))
-    {
+    for item in report.items.iter().filter(|item| !matches!(item.id, "nofile" | "firewall" | "arp" | "conntrack")) {
         assert_ne!(item.status, Status::Ok, "{item:?}");
         assert!(item.remedy.is_some());
     }

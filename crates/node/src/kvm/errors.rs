@@ -8,6 +8,7 @@ use vm::image::SaveError;
 use vm::pool::PoolError;
 
 use super::super::engine::{EngineError, ErrorKind};
+use super::denial::Denial;
 pub(super) use crate::cpu::load_error;
 
 pub(super) fn pool_error(error: PoolError) -> EngineError {
@@ -24,6 +25,15 @@ pub(super) fn pool_error(error: PoolError) -> EngineError {
         },
     };
     EngineError { kind, message: error.to_string(), remedy: error.remedy().to_owned() }
+}
+
+/// Converts the error of opening the pool or of its self-test.
+pub(super) fn startup_error(error: PoolError) -> EngineError {
+    let (cause, remedy) = match Denial::of(&error) {
+        Some(Denial { cause, remedy }) => (format!("{cause} ({error})"), remedy),
+        None => (error.to_string(), error.remedy().to_owned()),
+    };
+    EngineError { kind: ErrorKind::Host, message: format!("this host cannot run machines: {cause}"), remedy }
 }
 
 pub(super) fn save_error(error: SaveError) -> EngineError {

@@ -1,6 +1,7 @@
 //! The real engine, on KVM or the software CPU: a pool of jailed workers, the images in memory, and the image store.
 
 mod build;
+mod denial;
 mod errors;
 mod exits;
 mod groups;
@@ -47,7 +48,8 @@ use super::storage::StorageSettings;
 use crate::clock::us;
 use crate::engine::RESERVE_BYTES;
 use crate::engine::named::{SavedImages, reserve_bytes};
-use errors::{pool_error, unknown_machine, wrong_proof};
+pub use denial::Denial;
+use errors::{pool_error, startup_error, unknown_machine, wrong_proof};
 pub use groups::remove_groups;
 use links::Links;
 use maintenance::Maintenance;
@@ -93,7 +95,10 @@ pub fn open(
     let disks = vm::disk::Settings { directory, reserve_bytes: 2 * reserve_bytes(data.path()), limit_bytes };
     settings.disks = disks.clone();
     settings.page_timeout = network.page_deadline;
-    let pool = Pool::open(host, settings).map_err(|error| EngineError { kind: ErrorKind::Host, ..pool_error(error) })?;
+    let pool = Pool::open(host, settings).map_err(startup_error)?;
+    // This comes before the node joins its cluster, so that nothing is placed on a host that would lose it.
+    pool.self_test().map_err(startup_error)?;
+
     let (pool, state) = (Arc::new(pool), Arc::<Mutex<State>>::default());
     let (pager, offers) = remote::start(network, credentials, &pool, &saved.volumes, &state)?;
     let peers = Arc::new(PeerOrigin::new(pager.handle()));

@@ -82,6 +82,13 @@ pub(crate) fn unshare(namespaces: UnshareFlags) -> io::Result<()> {
     Ok(unsafe { rustix::thread::unshare_unsafe(namespaces) }?)
 }
 
+/// Checks that [`close_all_but`] works, which needs Linux 5.9. Otherwise a worker would keep the zygote's descriptors.
+pub(crate) fn check_close_range() -> io::Result<()> {
+    // SAFETY: no descriptor has this number.
+    let closed = unsafe { libc::syscall(libc::SYS_close_range, u32::MAX, u32::MAX, 0) };
+    if closed == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
 /// Closes every file descriptor except `kept` and the standard streams. Their owners must never be dropped: the caller is a new
 /// process that does not return to its parent's code.
 pub(crate) fn close_all_but(kept: &[BorrowedFd<'_>]) {

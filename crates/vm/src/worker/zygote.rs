@@ -58,13 +58,21 @@ fn live() -> Result<(), Failed> {
     let maker = maker.ok_or_else(|| ("receiving", io::Error::other("the node did not send the KVM device")))?;
     match Zygote::confine(&channel, (maker, devices.next()), *facts, jail) {
         Ok(mut zygote) => zygote.serve(&mut buffer),
-        Err((step, error)) => {
-            let message = format!("cannot confine the zygote: {step} failed: {error}");
-            let remedy = SEE_DOCTOR.to_owned();
-            let failure = Failure { message, remedy, errno: error.raw_os_error().unwrap_or(0) };
+        Err(failed) => {
+            let failure = confinement_failure("zygote", failed);
             channel.send(&FromZygote::Failed(failure), &[]).map_err(|error| ("sending", error))
         }
     }
+}
+
+fn confinement_failure(process: &str, (step, error): Failed) -> Failure {
+    let errno = error.raw_os_error().unwrap_or(0);
+    let remedy = match (step, errno) {
+        ("setrlimit", _) => "raise the hard limits of this shell: sudo prlimit --pid $$ --nofile=65536 --fsize=unlimited",
+        (_, libc::ENOSYS) => "use Linux 6.1 or newer",
+        _ => SEE_DOCTOR,
+    };
+    Failure { message: format!("cannot confine the {process}: {step} failed: {error}"), remedy: remedy.to_owned(), errno }
 }
 
 /// Raises the OOM score, which workers inherit, so that the kernel kills machines before their node when memory is short.
@@ -115,6 +123,7 @@ impl<'a> Zygote<'a> {
         epoll::add(&events, channel, epoll::EventData::new_u64(CHANNEL), epoll::EventFlags::IN).map_err(failed("epoll_ctl"))?;
         let exits = process::child_exit_signalfd().map_err(|error| ("signalfd", error))?;
         epoll::add(&events, &exits, epoll::EventData::new_u64(EXITS), epoll::EventFlags::IN).map_err(failed("epoll_ctl"))?;
+        process::check_close_range().map_err(|error| ("close_range", error))?;
         let proc = apply::confine_zygote(&jail)?;
         confine_thread(&jail, &filters.zygote).map_err(|error| ("installing the seccomp filter", error))?;
         channel.send(&FromZygote::Ready, &[]).map_err(|error| ("sending", error))?;
@@ -240,10 +249,8 @@ impl<'a> Zygote<'a> {
             });
         let host = match host {
             Ok(host) => host,
-            Err((step, error)) => {
-                let message = format!("cannot confine the worker: {step} failed: {error}");
-                let remedy = SEE_DOCTOR.to_owned();
-                let failure = Failure { message, remedy, errno: error.raw_os_error().unwrap_or(0) };
+            Err(failed) => {
+                let failure = confinement_failure("worker", failed);
                 channel.send(&FromWorker::Failed(failure), &[]).unwrap_or_default();
                 process::exit(1)
             }
