@@ -199,3 +199,48 @@ fn rename(Object { item, record }: &mut Object, text: &str) -> Result<(), String
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use types::MachineId;
+
+    use super::*;
+    use crate::manifest::Machine;
+
+    #[test]
+    fn every_way_to_choose_an_object_names_its_gaps() {
+        let team: Tenant = "team".parse().unwrap();
+        let id = MachineId::from_uuid(Uuid::from_u128(0xaaaa));
+        let paused = id.to_string();
+        let checkpoint = Uuid::from_u128(0xbbbb).to_string();
+        let machine = Machine { id, tenant: team.clone(), name: Some("work".to_owned()) };
+        let machines = Machines::from([(paused.clone(), machine.clone()), (checkpoint.clone(), machine)]);
+        let gap = |kind, tenant: &Tenant, name: &str| Gap {
+            kind,
+            tenant: Some(tenant.clone()),
+            name: name.to_owned(),
+            cause: String::new(),
+        };
+
+        for (tenant, only, expected) in [
+            (None, "", "volume paused checkpoint"),
+            (None, "data", "volume"),
+            (None, "volume:default/data", "volume"),
+            (None, "team/work", "paused checkpoint"),
+            (None, "aaaa", "paused checkpoint"),
+            (None, "data bbbb", "volume checkpoint"),
+            (Some(&team), "", "paused checkpoint"),
+            (Some(&team), "paused:work", "paused"),
+        ] {
+            let gaps = vec![
+                gap(Kind::Volume, &Tenant::default(), "data"),
+                gap(Kind::Paused, &team, &paused),
+                gap(Kind::Checkpoint, &team, &checkpoint),
+            ];
+            let only: Vec<String> = only.split_whitespace().map(str::to_owned).collect();
+            let selection = Filter { tenant, only: &only, machines: &machines }.select(Vec::new(), gaps).unwrap();
+            let kinds: Vec<String> = selection.gaps.into_iter().map(|gap| gap.kind).collect();
+            assert_eq!(kinds.join(" "), expected, "{tenant:?} {only:?}");
+        }
+    }
+}

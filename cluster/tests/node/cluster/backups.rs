@@ -1,5 +1,8 @@
 //! Backups that are interrupted, damaged, pruned and restored in part, with probe guests.
 
+mod restoring;
+mod retention;
+
 use std::fs;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -291,10 +294,11 @@ fn real_machine_that_was_taken_over_can_be_resumed_from_the_bucket() {
 }
 
 #[test]
-fn real_backup_names_a_cancelled_job_whose_nodes_are_down() {
+fn real_backup_names_a_cancelled_job_and_a_volume_whose_nodes_are_down() {
     let (mut cluster, work) = (Cluster::for_linux("cancelled", 3, 1), tempfile::tempdir().unwrap());
     let node = cluster.node(0);
     crate::linux::provide(node, crate::linux::BASE);
+    volume(node, "data", 1);
     // The task runs on node-1, which copies its output to the node with the next ID.
     for name in ["node-0", "node-2"] {
         node.json(&["node", "cordon", name]);
@@ -304,10 +308,15 @@ fn real_backup_names_a_cancelled_job_whose_nodes_are_down() {
     crate::linux::in_time("the task has begun", || node.cli(&["job", "logs", job, "0"]).out.contains("begun"));
     node.cli(&["job", "cancel", job]);
     assert!(node.cli(&["job", "results", job]).out.contains("begun"));
+    node.json(&["fork", "base", "--volume", "data:/data", "--on", "node-1"]);
     (1..3).for_each(|host| cluster.crash(host));
     cluster.wait_for_nodes(1, 1);
     let made = json_with(cluster.node(0), 5, &["backup", work.path().to_str().unwrap()]);
     assert!(names(&made["backup"]["missing"]).contains(&job), "{made}");
+
+    let restored = json_with(cluster.node(0), 5, &["restore", work.path().to_str().unwrap(), "--only", "volume:data"]);
+    assert!(restored["failed"][0]["cause"].as_str().unwrap().contains("latest writes"), "{restored}");
+    assert!(!names(&restored["failed"]).contains(&job), "{restored}");
 }
 
 #[test]

@@ -6,10 +6,11 @@ use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use chaos::network::Network;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::{in_time, sh};
+use crate::cluster::stage::Cluster;
 use crate::stored::{Archive, Stored};
 use crate::support::{Node, PROGRAM, eventually, ids};
 
@@ -29,6 +30,11 @@ const FIRST: Release = Release {
 const SECOND: Release = Release {
     archive: concat!(env!("CARGO_MANIFEST_DIR"), "/tests/node/linux/data-1edf0eb.tar.zst"),
     written_s: 1_798_275_600,
+};
+/// Commit dc1729b2, on 2027-01-01, on the software CPU. The archive also contains a backup of the cluster.
+const FOURTH: Release = Release {
+    archive: concat!(env!("CARGO_MANIFEST_DIR"), "/tests/node/linux/data-dc1729b2.tar.zst"),
+    written_s: 1_798_789_800,
 };
 
 impl Release {
@@ -136,4 +142,34 @@ fn real_templates_and_paused_machines_of_the_second_release_run() {
     let script = r#"printf %s "$FARFORK_INPUT" | cat - "$FARFORK_INPUT_FILE""#;
     let said = node.cli(&["run", "imported", "--input", "$(a)", "--quiet", "--", "sh", "-c", script]);
     assert_eq!(serde_json::from_str::<Value>(&said.out).unwrap()["stdout"], "$(a)$(a)", "{said:?}");
+}
+
+#[test]
+fn real_backup_of_the_fourth_release_is_pruned_and_restored() {
+    let home = FOURTH.unpack();
+    let path = |name: &str| home.path().join(name).to_str().unwrap().to_owned();
+    let place = path("backup");
+    let passphrase = path("ca-passphrase");
+    let mut cluster = Cluster::unstarted("fourth", 1);
+    cluster.node_args.push("--cpu=soft".to_owned());
+    let cluster = cluster.joined(1);
+    let node = cluster.node(0);
+
+    node.json(&["backup", "prune", &place, "--keep", "1"]);
+    node.json(&["backup", "verify", &place, "--passphrase-file", &passphrase]);
+    let restore = ["restore", &place, "--passphrase-file", &passphrase, "--take-over"];
+    let by_name = node.json(&[&restore[..], &["--only", "work"]].concat());
+    assert_eq!(by_name["restored"], json!({ "paused": 1, "checkpoint": 1 }));
+    assert_eq!(node.json(&restore)["restored"], json!({ "template": 3, "volume": 1, "paused": 1, "job": 1, "record": 6 }));
+
+    node.json(&["resume", "work"]);
+    assert_eq!(sh(node, "work", "cat /root/note"), "two");
+    node.json(&["rollback", "work"]);
+    assert_eq!(sh(node, "work", "cat /root/note"), "one");
+    let reader = ids(&node.json(&["fork", "box", "--volume", "home:/data:ro"])["children"]).remove(0);
+    assert_eq!(sh(node, &reader, "cat /data/file"), "written");
+
+    // The checkpoints of a running machine are found by its name too.
+    let id = node.json(&["backup", &place])["backup"]["id"].take();
+    node.json(&["restore", &place, "--backup", id.as_str().unwrap(), "--only", "work", "--dry-run"]);
 }

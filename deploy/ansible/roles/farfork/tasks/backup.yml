@@ -1,5 +1,5 @@
 ---
-# Exit code 5 means that the backup lacks an object. The rest is still fetched, and the last task fails.
+# Exit code 5 means that the backup lacks an object, or that earlier ones were kept. The rest is still fetched, and the last task fails.
 - name: Make the backup
   ansible.builtin.command:
     argv: "{{ ['farfork', 'backup', destination] + (['--keep', kept | string] if kept else []) }}"
@@ -60,5 +60,5 @@
 - name: Check that the backup is complete
   ansible.builtin.assert:
     that: farfork_made.rc == 0
-    fail_msg: "{{ farfork_made.stdout }}"
+    fail_msg: "{{ farfork_made.stdout }} {{ farfork_made.stderr }}"
     success_msg: "{{ farfork_made.stdout }}"

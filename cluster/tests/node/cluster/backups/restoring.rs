@@ -1,0 +1,79 @@
+//! A restore says what it does, and keeps names unique.
+
+use serde_json::json;
+
+use super::{exported, json_with, names, refused, volume};
+use crate::cluster::stage::Cluster;
+use crate::support::ids;
+
+#[test]
+fn real_restore_can_be_rehearsed_and_gives_other_names() {
+    let cluster = Cluster::new("renamed", 1, 1);
+    let work = tempfile::tempdir().unwrap();
+    let place = work.path().to_str().unwrap();
+    let node = cluster.node(0);
+    let restore = |code, more: &[&str]| json_with(node, code, &[&["restore", place], more].concat());
+    let fork_work = || ids(&node.json(&["fork", "app", "--name", "work"])["children"]).remove(0);
+
+    cluster.template(0, "app");
+    volume(node, "data", 1);
+    let yesterday = exported(node, "data");
+    let machine = fork_work();
+    node.json(&["pause", "work"]);
+    node.json(&["user", "add", "ann", "--tenant", "default", "--level", "admin"]);
+    let id = node.json(&["backup", place])["backup"]["id"].take();
+    let listed = node.cli(&["backup", "ls", place, "--backup", id.as_str().unwrap()]).out;
+    assert!(listed.lines().any(|line| line.contains(&machine) && line.contains("work")), "{listed}");
+
+    // A dry run changes nothing, and has the result of the restore.
+    node.json(&["user", "rm", "ann"]);
+    node.json(&["volume", "rm", "data"]);
+    node.json(&["kill", "work"]);
+    let chosen = ["--only=work", "--only=data", "--only=ann", "--only=app"];
+    let mut rehearsed = restore(0, &[&chosen[..], &["--dry-run"]].concat());
+    assert_eq!(names(&rehearsed["objects"]), ["ann", "data", machine.as_str()], "{rehearsed}");
+    rehearsed["dry_run"] = json!(false);
+    assert_eq!(restore(0, &chosen), rehearsed);
+
+    node.json(&["user", "rm", "ann"]);
+    let said = node.cli(&["restore", place, "--tenant", "default"]);
+    assert!(said.out.contains("restored: user ann (admin in tenant default)"), "{said:?}");
+
+    // The cluster's objects keep their names.
+    node.json(&["volume", "rm", "data"]);
+    volume(node, "data", 1);
+    let today = exported(node, "data");
+    node.json(&["kill", "work"]);
+    let namesake = fork_work();
+    for only in ["data", "work", "machine:work", machine.as_str()] {
+        let answer = restore(5, &["--only", only]);
+        assert!(answer["restored"] == json!({}) && answer["named_skipped"] == 1, "{only}: {answer}");
+    }
+    assert_eq!(restore(0, &[])["restored"], json!({}));
+
+    for (only, name, cause) in [
+        ("data", "team/data", "must stay in tenant"),
+        ("data", "Not a name", "another name"),
+        ("work", "beef", "could be read as an ID"),
+        ("ann", "bob", "cannot be renamed"),
+    ] {
+        refused(node, &["restore", place, "--only", only, "--as", name], cause);
+    }
+    refused(node, &["restore", place, "--only=data", "--only=app", "--as=both"], "2 objects");
+    assert_eq!(names(&restore(5, &["--only=work", "--no-passphrase"])["failed"]), [machine.as_str()]);
+
+    for only in ["data", "app", "work"] {
+        let name = format!("old-{only}");
+        assert_eq!(names(&restore(0, &["--only", only, "--as", &name])["objects"]).len(), 1, "{only}");
+        assert_eq!(restore(0, &["--only", only, "--as", &name])["restored"], json!({}), "{only}");
+    }
+    assert_eq!([exported(node, "old-data"), exported(node, "data")], [yesterday, today]);
+    node.json(&["fork", "old-app"]);
+
+    // Taking the machine over does not bring its earlier name back.
+    restore(0, &["--take-over"]);
+    node.json(&["resume", "old-work"]);
+    node.json(&["kill", "work"]);
+    let running = node.machines();
+    assert!(running.contains(&machine) && !running.contains(&namesake), "{running:?}");
+}
