@@ -98,6 +98,7 @@ for module in cluster aws examples/existing examples/aws; do
 done
 run cluster test
 run aws test
+./test/worker.sh
 
 # Check that validation can fail: an argument that the provider lacks must be rejected.
 sed -i 's/nested_virtualization = /nested_virtualisation = /' aws/main.tf

@@ -12,6 +12,8 @@ locals {
   # Instance types with /dev/kvm: bare metal always, and some others if nested virtualization is enabled.
   metal  = data.aws_ec2_instance_types.with_kvm["bare-metal"].instance_types
   nested = data.aws_ec2_instance_types.with_kvm["processor-info.supported-features"].instance_types
+
+  bucket_region = coalesce(var.store_bucket_region, data.aws_subnet.main.region)
 }
 
 data "aws_ec2_instance_types" "with_kvm" {
@@ -105,8 +107,9 @@ module "cluster" {
       labels       = host.labels
     }
   }
-  store_bucket     = var.store_bucket
-  store_limit      = var.store_limit
-  wait             = var.wait
-  private_key_file = var.private_key_file
+  store_bucket        = var.store_bucket
+  store_bucket_region = local.bucket_region
+  store_limit         = var.store_limit
+  wait                = var.wait
+  private_key_file    = var.private_key_file
 }

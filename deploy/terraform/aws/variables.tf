@@ -69,6 +69,12 @@ variable "store_bucket" {
   default     = null
 }
 
+variable "store_bucket_region" {
+  description = "Region of store_bucket, and of the buckets of backups. null: the region of the hosts."
+  type        = string
+  default     = null
+}
+
 variable "store_limit" {
   description = "Maximum size of each node's image store, for example \"80GiB\". null: only the disk limits it."
   type        = string
@@ -82,7 +88,7 @@ variable "instance_profile" {
 }
 
 variable "ami" {
-  description = "A custom AMI: x86-64 with Linux 6.7 or newer. null: the newest Debian 13."
+  description = "A custom AMI: x86-64 with Linux 6.1 or newer. null: the newest Debian 13."
   type        = string
   default     = null
 }
@@ -114,6 +120,8 @@ variable "workers" {
       subnet_ids       override the common subnet; must be in the same VPC
       package_url      HTTPS address of farfork's Debian package
       package_sha256   the checksum of that file
+      guests_url       HTTPS address of the Debian package farfork-guests, which builds need
+      guests_sha256    the checksum of that file
       token_parameter  name of an SSM parameter with the token of `farfork cluster pool add`
       labels, flags    labels for job placement, and further flags of `farfork node`
   EOT
@@ -125,6 +133,8 @@ variable "workers" {
     subnet_ids      = optional(list(string))
     package_url     = string
     package_sha256  = string
+    guests_url      = optional(string)
+    guests_sha256   = optional(string)
     token_parameter = string
     labels          = optional(map(string), {})
     flags           = optional(list(string), [])
@@ -140,5 +150,12 @@ variable "workers" {
       can(regex("^[A-Za-z0-9_./:=,@ -]*$", join(" ", concat(keys(var.workers.labels), values(var.workers.labels), var.workers.flags)))),
     ])
     error_message = "Workers need a type, an https:// package_url, its SHA-256 in lower-case hex, and a token_parameter, labels and flags without quotes or other special characters."
+  }
+  validation {
+    condition = var.workers == null ? true : (var.workers.guests_url == null && var.workers.guests_sha256 == null) || alltrue([
+      can(regex("^https://[^'[:space:]]+$", var.workers.guests_url)),
+      can(regex("^[0-9a-f]{64}$", var.workers.guests_sha256)),
+    ])
+    error_message = "The guest files need an https:// guests_url, and its SHA-256 in lower-case hex as guests_sha256."
   }
 }

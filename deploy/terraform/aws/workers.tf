@@ -2,6 +2,13 @@ locals {
   workers = var.workers == null ? {} : { (var.name) = var.workers }
 }
 
+check "workers_have_guest_files" {
+  assert {
+    condition     = alltrue([for workers in local.workers : workers.guests_url != null])
+    error_message = "Workers without guest files cannot build templates, which leaves all builds to the hosts: set guests_url and guests_sha256."
+  }
+}
+
 resource "aws_launch_template" "workers" {
   for_each = local.workers
 
@@ -9,8 +16,11 @@ resource "aws_launch_template" "workers" {
   image_id = var.ami == null ? data.aws_ami.debian[0].id : var.ami
   key_name = var.key_name
   user_data = base64encode(templatefile("${path.module}/worker.sh.tftpl", {
-    package_url     = each.value.package_url
-    package_sha256  = each.value.package_sha256
+    packages = merge(
+      { farfork = { url = each.value.package_url, sha256 = each.value.package_sha256 } },
+      each.value.guests_url == null ? {} : { farfork-guests = { url = each.value.guests_url, sha256 = each.value.guests_sha256 } },
+    )
+    bucket_region   = local.bucket_region
     token_parameter = each.value.token_parameter
     flags = join(" ", concat(
       [for name, value in each.value.labels : "--label ${name}=${value}"],

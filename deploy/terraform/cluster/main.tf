@@ -15,6 +15,7 @@ locals {
           length(host.labels) == 0 ? {} : { farfork_labels = host.labels },
           var.store_limit == null ? {} : { farfork_store_limit = var.store_limit },
           var.store_bucket == null ? {} : { farfork_store_bucket = var.store_bucket },
+          var.store_bucket_region == null ? {} : { farfork_store_bucket_region = var.store_bucket_region },
         )
       }
     }

@@ -69,6 +69,17 @@ variable "store_bucket" {
   }
 }
 
+variable "store_bucket_region" {
+  description = "AWS region of store_bucket, and of the buckets of backups, for example \"eu-central-1\". null: us-east-1, unless Ansible sets another."
+  type        = string
+  default     = null
+
+  validation {
+    condition     = var.store_bucket_region == null || can(regex("^[a-z0-9-]+$", var.store_bucket_region))
+    error_message = "Write the region as eu-central-1."
+  }
+}
+
 variable "store_limit" {
   description = "Maximum size of each node's image store, for example \"80GiB\". null: only the disk limits it."
   type        = string

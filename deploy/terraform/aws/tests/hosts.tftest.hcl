@@ -11,6 +11,10 @@ mock_provider "aws" {
     target = data.aws_ami.debian
     values = { id = "ami-old" }
   }
+  override_data {
+    target = data.aws_subnet.main
+    values = { region = "eu-central-1" }
+  }
   override_resource {
     target = aws_instance.host["node-1"]
     values = { public_ip = "192.0.2.1", private_ip = "10.0.0.1" }
@@ -52,18 +56,20 @@ run "hosts" {
   assert {
     condition = yamldecode(output.inventory).farfork.hosts == {
       node-1 = {
-        ansible_host    = "192.0.2.1"
-        ansible_user    = "admin"
-        ansible_become  = true
-        farfork_address = "10.0.0.1"
-        farfork_votes   = true
+        ansible_host                = "192.0.2.1"
+        ansible_user                = "admin"
+        ansible_become              = true
+        farfork_store_bucket_region = "eu-central-1"
+        farfork_address             = "10.0.0.1"
+        farfork_votes               = true
       }
       node-2 = {
-        ansible_host    = "192.0.2.2"
-        ansible_user    = "admin"
-        ansible_become  = true
-        farfork_address = "10.0.0.2"
-        farfork_labels  = { zone = "b" }
+        ansible_host                = "192.0.2.2"
+        ansible_user                = "admin"
+        ansible_become              = true
+        farfork_store_bucket_region = "eu-central-1"
+        farfork_address             = "10.0.0.2"
+        farfork_labels              = { zone = "b" }
       }
     }
     error_message = output.inventory
@@ -134,13 +140,16 @@ run "refuses_a_cidr_with_host_bits" {
 
 run "workers" {
   variables {
-    instance_profile = "farfork"
+    store_bucket_region = "eu-west-1"
+    instance_profile    = "farfork"
     workers = {
       types           = ["m8i.4xlarge"]
       max             = 20
       spot            = true
       package_url     = "https://example.test/farfork.deb"
       package_sha256  = "0000000000000000000000000000000000000000000000000000000000000000"
+      guests_url      = "https://example.test/guests.deb"
+      guests_sha256   = "1111111111111111111111111111111111111111111111111111111111111111"
       token_parameter = "/farfork/token"
       labels          = { pool = "spot" }
     }
@@ -152,6 +161,17 @@ run "workers" {
   assert {
     condition     = strcontains(base64decode(aws_launch_template.workers["farfork"].user_data), "--preserve-timeout 90s --label pool=spot")
     error_message = "the workers lack their flags"
+  }
+  assert {
+    condition     = strcontains(base64decode(aws_launch_template.workers["farfork"].user_data), "https://example.test/guests.deb")
+    error_message = "the workers lack the guest files"
+  }
+  assert {
+    condition = alltrue([
+      strcontains(base64decode(aws_launch_template.workers["farfork"].user_data), "AWS_REGION=eu-west-1"),
+      yamldecode(output.inventory).farfork.hosts["node-1"].farfork_store_bucket_region == "eu-west-1",
+    ])
+    error_message = "hosts and workers must both get the bucket's region"
   }
 }
 
@@ -165,9 +185,42 @@ run "workers_of_two_kinds" {
       spot            = true
       package_url     = "https://example.test/farfork.deb"
       package_sha256  = "0000000000000000000000000000000000000000000000000000000000000000"
+      guests_url      = "https://example.test/guests.deb"
+      guests_sha256   = "1111111111111111111111111111111111111111111111111111111111111111"
       token_parameter = "/farfork/token"
       labels          = { pool = "spot" }
     }
   }
   expect_failures = [aws_launch_template.workers]
+}
+
+run "warns_of_workers_without_guest_files" {
+  command = plan
+  variables {
+    instance_profile = "farfork"
+    workers = {
+      types           = ["m8i.4xlarge"]
+      max             = 20
+      package_url     = "https://example.test/farfork.deb"
+      package_sha256  = "0000000000000000000000000000000000000000000000000000000000000000"
+      token_parameter = "/farfork/token"
+    }
+  }
+  expect_failures = [check.workers_have_guest_files]
+}
+
+run "refuses_guest_files_without_a_checksum" {
+  command = plan
+  variables {
+    instance_profile = "farfork"
+    workers = {
+      types           = ["m8i.4xlarge"]
+      max             = 20
+      package_url     = "https://example.test/farfork.deb"
+      package_sha256  = "0000000000000000000000000000000000000000000000000000000000000000"
+      guests_url      = "https://example.test/guests.deb"
+      token_parameter = "/farfork/token"
+    }
+  }
+  expect_failures = [var.workers]
 }

@@ -14,6 +14,8 @@ farfork_store_limit:
 farfork_store_bucket:
 # The bucket's endpoint, region and credentials, such as {AWS_REGION: eu-central-1}. Keep secret keys in Ansible Vault.
 farfork_store_bucket_env: {}
+# Region of a bucket at AWS, as in the inventories of Terraform. Ignored if the variables above have a region or an endpoint.
+farfork_store_bucket_region:
 # Public keys, one of which must have signed a template that is pulled from a registry. The same for all hosts.
 farfork_template_keys: []
 # Additional flags for `farfork node`, as one string.

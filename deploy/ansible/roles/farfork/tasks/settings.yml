@@ -21,12 +21,12 @@
   ansible.builtin.file:
     path: /etc/farfork/bucket.env
     state: absent
-  when: farfork_store_bucket_env | length == 0
+  when: farfork_bucket_variables | length == 0
 
 - name: Install the bucket's variables
-  when: farfork_store_bucket_env | length > 0
+  when: farfork_bucket_variables | length > 0
   vars:
-    lines: "{{ farfork_store_bucket_env | dictsort | map('join', '=') }}"
+    lines: "{{ farfork_bucket_variables | dictsort | map('join', '=') }}"
   block:
     - name: Check the bucket's variables
       ansible.builtin.assert:

@@ -11,6 +11,11 @@ farfork_voter: "{{ inventory_hostname if farfork_has_vote else farfork_voters | 
 farfork_wildcard: "{{ '[::]' if ':' in farfork_address else '0.0.0.0' }}"
 farfork_endpoint: "{{ '[' ~ farfork_address ~ ']' if ':' in farfork_address else farfork_address }}:{{ farfork_port }}"
 
+farfork_bucket_variables: >-
+  {{ farfork_store_bucket_env | combine({'AWS_REGION': farfork_store_bucket_region})
+  if farfork_store_bucket_region and not farfork_store_bucket_env | select('search', 'REGION|ENDPOINT') | list
+  else farfork_store_bucket_env }}
+
 # From the last output of `farfork node ls`: all rows, and this node's row.
 farfork_rows: "{{ (farfork_nodes.stdout | default('{}', true) | from_json).nodes | default([]) }}"
 farfork_row: "{{ farfork_rows | selectattr('name', 'equalto', inventory_hostname) | first | default({}) }}"
