@@ -53,3 +53,4 @@ refuses gateway.enabled=true gateway.tlsSecret
 refuses backups.schedule=@daily backups.destination
 refuses backups.schedule=@daily,backups.destination=/tmp/backups extraVolumeMounts
 echo "chart: $count sets of values checked"
+python3 "$chart/../check_upgrade.py"

@@ -59,6 +59,7 @@ def install(release, settings):
 
 
 def upgrade(values):
+    wait_until(is_rolled_out, 900)
     run(f"helm upgrade farfork {CHART} --reuse-values --values -", json.dumps(values))
     wait_until(is_rolled_out, 900)
 

@@ -141,6 +141,8 @@ def test_quorum_is_protected_and_a_killed_voter_returns():
     wait_until(lambda: evict("farfork-voter-1"))
     with pytest.raises(AssertionError, match="disruption budget"):
         evict("farfork-voter-2")
+    with pytest.raises(AssertionError, match="not ready: farfork-voter-1"):
+        run(f"helm upgrade farfork {CHART} --reuse-values")
     wait_until(is_rolled_out)
 
     before = address("farfork-voter-1")

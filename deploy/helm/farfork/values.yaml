@@ -52,6 +52,9 @@ cpu: auto
 # Time in which a terminating pod moves its machines and data. The grace period is 60 s longer.
 evacuationSeconds: 300
 
+# The one revision of the release that may be rolled out although a voter is not ready. A refused upgrade names its number.
+forceRevision: 0
+
 # A Secret with the keys `ca-passphrase` and `join-secret`. Default: one is generated, which `helm template` cannot do repeatably.
 existingSecret: ""
 

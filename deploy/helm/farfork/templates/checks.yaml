@@ -43,4 +43,20 @@
 {{- if ne (empty .spec.template.spec.securityContext.runAsUser) $.Values.privileged }}
 {{- fail "privileged cannot be changed, because the data belongs to another user: restore a backup into a new release" }}
 {{- end }}
+{{- /* A rollout ignores unready pods of lower ordinals, and disruption budgets do not apply to it. */}}
+{{- $unready := list }}
+{{- range until (int .spec.replicas) }}
+{{- $name := printf "%s-voter-%d" (include "farfork.name" $) . }}
+{{- $pod := lookup "v1" "Pod" $.Release.Namespace $name }}
+{{- $isReady := false }}
+{{- range dig "status" "conditions" list $pod }}
+{{- $isReady = or $isReady (and (eq .type "Ready") (eq .status "True")) }}
+{{- end }}
+{{- if or (not $isReady) (dig "metadata" "deletionTimestamp" "" $pod) }}
+{{- $unready = append $unready $name }}
+{{- end }}
+{{- end }}
+{{- if and $unready (ne (int $.Values.forceRevision) $.Release.Revision) }}
+{{- fail (printf "an upgrade could cost the cluster its quorum, because these voters are not ready: %s. Wait for them, or add --set forceRevision=%d if this upgrade repairs them" (join ", " $unready) $.Release.Revision) }}
+{{- end }}
 {{- end }}
