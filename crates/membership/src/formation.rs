@@ -24,6 +24,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use identity::{Certificate, Identity, Trust};
 use node::offer::ImageServer;
+use pages::LinkError;
 use pages::endpoint::{Limits, StartError, Tuning};
 use pages::join::{ALPN_JOIN, MESSAGE_BYTES_MAX, ask_unverified};
 use pages::server::{Admits, Handler, RequestHandler, Server, Service, Setup};
@@ -149,6 +150,9 @@ impl Candidate {
             failures.insert(match error {
                 JoinError::Refused { message, remedy } => format!("{address}: {message} ({remedy})"),
                 JoinError::Unable { message } => format!("{address}: {message}"),
+                JoinError::Unreachable(error @ LinkError::Unreachable { .. }) => {
+                    format!("{error} (if that voter has started, allow UDP port {} between the nodes)", address.port())
+                }
                 JoinError::Unreachable(error) => error.to_string(),
                 other => other.to_string(),
             });
@@ -261,6 +265,15 @@ mod tests {
         let identity = Identity::generate(NodeId::from_uuid(Uuid::from_u128(1)), identity::Role::Learner).unwrap();
         let key = hmac::Key::new(hmac::HMAC_SHA256, secret);
         Candidate { identity: Arc::new(identity), name: Name::parse("a").unwrap(), expected_voters: None, key }
+    }
+
+    #[tokio::test]
+    async fn dropped_packets_are_reported_with_the_udp_port() {
+        let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        let address = silent.local_addr().unwrap();
+
+        let Outcome::Wait(cause) = candidate(b"secret").poll(&[address.into()]).await else { panic!("no voter has responded") };
+        assert!(cause.contains(&format!("allow UDP port {}", address.port())), "{cause}");
     }
 
     #[test]
