@@ -45,6 +45,13 @@ sed -n '/./{/now try/q;s/^/          /p}' "$here/up"
 socket=$(sed -n 's/^ *\(export FARFORK_SOCKET=.*\)/\1/p' "$here/up")
 eval "$socket"
 
+# Sourcing this file makes `farfork` in a shell use the demo's program and cluster.
+programs=$(cd "$(dirname "$farfork")" && pwd | sed "s/'/'\\\\''/g")
+cat >"$here/env" <<END
+export PATH='$programs':"\$PATH"
+$socket
+END
+
 # Rebuild the template if the dataset has changed.
 if ! cmp -s "$here/dataset.new" "$here/dataset.py"; then
     if $farfork template show demo >/dev/null 2>&1; then
@@ -90,11 +97,11 @@ done
 cat <<END
 
 Three nodes are running. Try next:
-${socket:+
-  $socket}
-  $farfork top                                       # nodes, templates and jobs, live
-  $farfork job ls                                     # what was just run
-  $farfork explain demo -n 100                        # where 100 more would go, and why
-  $farfork run demo -n 1000 --eval 'dataset.shard(INDEX, 1000)' | head -3
-  $farfork down --data "$here/nodes"                  # stop them; make demo starts them again
+
+  . target/demo/env                        # put farfork on the PATH
+  farfork top                              # nodes, templates and jobs, live
+  farfork job ls                           # what was just run
+  farfork explain demo -n 100              # where 100 more would go, and why
+  farfork run demo -n 3 --eval 'dataset.shard(INDEX, 3)'
+  farfork down --data target/demo/nodes    # stop them; make demo starts them again
 END

@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::local::is_possible;
+use super::local::{commands_after, is_possible};
 use super::session::Session;
-use super::{COMMAND_TIMEOUT, Page, root};
+use super::{COMMAND_TIMEOUT, root};
 use crate::linux;
 use crate::support::PROGRAM;
 
@@ -47,10 +47,15 @@ fn readme_example_runs_from_the_wheel() {
     }
     let (work, mut session) = (tempfile::tempdir().unwrap(), bare_session());
     session.put(&wheel(work.path()));
-    session.output("python3 -m venv venv && . venv/bin/activate && export PIP_NO_INDEX=1");
-    let (_, example) = Page::read(root(), "README.md").scripts.remove(0);
-    assert!(example.starts_with("pip install"), "{example}");
-    let printed: Vec<String> = example.lines().map(|line| session.output(line)).collect();
+    session.output("mkdir -p target/wheel && mv ./*.whl target/wheel && export PIP_NO_INDEX=1");
+    for command in commands_after("docs/getting-started.md", "make wheel") {
+        session.output(&command);
+    }
+
+    session.output("farfork up");
+    let example = commands_after("README.md", "make demo");
+    let printed: Vec<String> =
+        example.iter().filter(|line| line.starts_with("farfork ")).map(|line| session.output(line)).collect();
     assert_eq!(printed.last().unwrap(), "hello");
     let client = "import farfork; print(farfork.Client().machine('b').eval('6 * 7'))";
     assert_eq!(session.output(&format!("python -c \"{client}\"")), "42");

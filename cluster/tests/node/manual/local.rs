@@ -31,6 +31,23 @@ fn demo_runs_on_three_nodes_for_an_ordinary_user() {
     let results = "jq -sc 'map(.run) | [(map(.node) | unique | length), any(.from == \"remote\")]'";
     assert_eq!(session.output(&format!("{results} target/demo/results.jsonl")), "[3,true]", "{printed}");
     assert_eq!(session.output("cat target/demo/nodes/node-*/log | grep -c 'userfaultfd is unavailable' || true"), "0");
+
+    session.output("PATH=/usr/bin:/bin");
+    let printed: Vec<String> = commands_after("README.md", "make demo").iter().map(|line| session.output(line)).collect();
+    assert_eq!(printed.last().unwrap(), "hello");
+
+    session.output("PATH=/usr/bin:/bin");
+    for command in commands_after("docs/getting-started.md", "make demo") {
+        session.output(&command);
+    }
+    assert_eq!(session.output("farfork context ls --output json"), "[]");
+}
+
+/// Returns the other lines of the block of a page that begins with the command `first`.
+pub(super) fn commands_after(page: &str, first: &str) -> Vec<String> {
+    let scripts = Page::read(root(), page).scripts;
+    let (_, script) = scripts.iter().find(|(_, script)| script.starts_with(first)).expect("the page has such a block");
+    script.lines().skip(1).map(str::to_owned).collect()
 }
 
 #[test]
