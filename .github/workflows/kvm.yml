@@ -19,7 +19,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: ${{ fromJSON(github.event_name == 'push' && '["test", "bench"]' || '["soak", "bench"]') }}
+        part: ${{ fromJSON(github.event_name == 'push' && '["test-all", "bench"]' || '["soak", "bench"]') }}
     runs-on: ubuntu-24.04
     container:
       image: rust:1.95-bookworm
@@ -42,11 +42,19 @@ jobs:
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           test -c /dev/kvm
           grep -qwE 'vmx|svm' /proc/cpuinfo
+      # With it, `make` installs the tools that Debian 12 lacks, such as a recent Node.js.
+      - name: Install micromamba
+        if: matrix.part != 'bench'
+        working-directory: /tmp
+        run: |
+          curl -fsSL --retry 5 -o micromamba.tar.bz2 https://conda.anaconda.org/conda-forge/linux-64/micromamba-2.3.2-0.tar.bz2
+          echo '5512233cdd8564a671626081026dc861537a963baa06706baab08fac6f3bb9d2  micromamba.tar.bz2' | sha256sum --check
+          tar -xjf micromamba.tar.bz2 -C /usr/local bin/micromamba
       - name: Test
         if: matrix.part != 'bench'
         env:
           TARGET: ${{ matrix.part }}
-        # With CI=true, the lack of actionlint would be a failure.
+        # With CI=true, a test that is skipped for a feature that the runner lacks would be a failure.
         run: CI=false make "$TARGET"
       - name: Measure
         if: matrix.part == 'bench'
