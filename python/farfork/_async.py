@@ -9,11 +9,12 @@ import io
 import json
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Self, TextIO, TypeVar, Unpack
+from typing import Any, TextIO, TypeVar
 
 from ._agent import RECEIVED_MAX
 from ._async_http import AsyncNode
 from ._client import BaseClient
+from ._compat import Self, Unpack
 from ._errors import Error, GuestError
 from ._events import IDLE_TIMEOUT_S, ClusterEvent, EventCursor
 from ._http import error_of, query, segment
@@ -178,13 +179,15 @@ class AsyncMachines(tuple[AsyncMachine, ...]):
                 return await work(machine)
 
         tasks = [asyncio.create_task(limited(machine)) for machine in self]
+        results = asyncio.gather(*tasks)
         try:
-            return await asyncio.gather(*tasks)
+            # `wait` passes no cancellation on. A second one would interrupt the cleanup of a call.
+            await asyncio.wait([results])
+            return results.result()
         finally:
             for task in tasks:
-                if not task.cancelling():
-                    task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+                task.cancel()
+            await asyncio.gather(results, *tasks, return_exceptions=True)
 
     async def keep(self, *kept: AsyncMachine) -> AsyncMachines:
         """Kills all machines except `kept`, and returns those."""

@@ -8,9 +8,10 @@ import json
 import os
 from collections import deque
 from collections.abc import AsyncIterator, Callable
-from typing import IO, Any, Self, TypeVar
+from typing import IO, Any, TypeVar
 from urllib.parse import urlsplit
 
+from ._compat import Self, time_limit
 from ._http import CONNECT_TIMEOUT_S, Endpoint, refusal, without_none
 
 T = TypeVar("T")
@@ -72,8 +73,10 @@ class Response:
             self._lines.extend(lines)
         return self._lines.popleft()
 
-    def _timeout(self) -> asyncio.Timeout:
-        return asyncio.timeout(self._idle_timeout) if self._deadline is None else asyncio.timeout_at(self._deadline)
+    def _timeout(self) -> contextlib.AbstractAsyncContextManager[object]:
+        if self._deadline is None:
+            return time_limit(self._idle_timeout)
+        return time_limit(self._deadline - asyncio.get_running_loop().time())
 
 
 class AsyncNode(Endpoint):
@@ -133,7 +136,7 @@ class AsyncNode(Endpoint):
 
     async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+            async with time_limit(CONNECT_TIMEOUT_S):
                 if not self._tls:
                     return await asyncio.open_unix_connection(self._where)
                 url = urlsplit(self._where)

@@ -9,10 +9,11 @@ import os
 import time
 from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Self, TextIO, TypeVar, Unpack
+from typing import Any, TextIO, TypeVar
 
 from ._agent import From, connect
 from ._client import BaseClient
+from ._compat import Self, Unpack
 from ._errors import Error, GuestError
 from ._events import IDLE_TIMEOUT_S, ClusterEvent, EventCursor
 from ._http import Node, segment

@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import date
 from pathlib import Path
-from typing import Any, Generic, Literal, TextIO, TypeVar, Unpack
+from typing import Any, Generic, Literal, TextIO, TypeVar
 
 from ._builds import (
     Login,
@@ -21,6 +21,7 @@ from ._builds import (
     sizes_of,
     template_of,
 )
+from ._compat import Unpack
 from ._errors import Error, warn
 from ._events import EventCursor
 from ._history import Checkpoint, as_list, parse, parse_all

@@ -9,10 +9,11 @@ import ssl
 import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterable, Callable, Generator, Iterator, Mapping
-from typing import IO, Any, Self, TypeVar
+from typing import IO, Any, TypeVar
 from urllib.parse import quote, urlencode, urlsplit
 
 from ._address import default_address
+from ._compat import Self
 from ._errors import Error
 
 T = TypeVar("T")

@@ -12,6 +12,7 @@ from pathlib import Path
 import conftest
 import farfork
 import pytest
+from farfork._compat import time_limit
 
 client, blocking = farfork.AsyncClient(), farfork.Client()
 pytestmark = pytest.mark.anyio
@@ -36,7 +37,7 @@ def one_machine_quota() -> Iterator[None]:
 
 
 async def eventually(condition: Callable[[], Awaitable[object]]) -> None:
-    async with asyncio.timeout(120):
+    async with time_limit(120):
         while not await condition():
             await asyncio.sleep(0.05)
 

@@ -47,7 +47,13 @@ def serve(path: Path, directory: Path, layer: Path, config: dict[str, object]) -
 
 
 def upload(path: Path, kind: str, content: io.BufferedReader | io.BytesIO) -> dict[str, object]:
-    digest, size = f"sha256:{hashlib.file_digest(content, 'sha256').hexdigest()}", content.seek(0, io.SEEK_END)
+    checksum = hashlib.sha256()
+    content.seek(0)
+    while piece := content.read(1 << 20):
+        checksum.update(piece)
+    digest = f"sha256:{checksum.hexdigest()}"
+    size = content.tell()
+
     content.seek(0)
     location = request(path, "POST", f"/v2/{REPOSITORY}/blobs/uploads/", b"")
     request(path, "PUT", f"{location}&digest={digest}", content)

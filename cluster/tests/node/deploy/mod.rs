@@ -6,10 +6,12 @@ mod lab;
 mod played;
 mod released;
 mod story;
+mod workflows;
 
 use std::process::Command;
 
 use lab::{cache, run};
+use serde_json::json;
 
 use crate::support::CliOutput;
 
@@ -43,4 +45,29 @@ fn terraform_modules_pass_their_tests() {
 #[test]
 fn alert_rules_pass_their_tests() {
     check("monitoring/check.sh");
+}
+
+#[test]
+fn python_client_works_on_the_oldest_supported_python() {
+    check("package/test-python.sh");
+}
+
+#[test]
+fn region_from_terraform_yields_to_the_buckets_variables() {
+    let ansible = cache().join("ansible/bin/ansible");
+    if !ansible.exists() {
+        return println!("SKIPPED: there is no Ansible: `make setup-deploy` installs it");
+    }
+
+    let cases = [
+        (json!({ "AWS_ACCESS_KEY_ID": "a" }), json!({ "AWS_ACCESS_KEY_ID": "a", "AWS_REGION": "eu-central-1" })),
+        (json!({ "AWS_DEFAULT_REGION": "a" }), json!({ "AWS_DEFAULT_REGION": "a" })),
+        (json!({ "AWS_ENDPOINT_URL": "a" }), json!({ "AWS_ENDPOINT_URL": "a" })),
+    ];
+    for (variables, expected) in cases {
+        let settings = json!({ "farfork_store_bucket_region": "eu-central-1", "farfork_store_bucket_env": variables, "expected": expected });
+        run(Command::new(&ansible)
+            .args(["localhost", "-m", "assert", "-a", "that='farfork_bucket_variables == expected'"])
+            .args(["-e", &format!("@{DEPLOY}/ansible/roles/farfork/vars/main.yml"), "-e", &settings.to_string()]));
+    }
 }
