@@ -19,6 +19,7 @@ use machines::pause::Pauses;
 use machines::programs::Programs;
 use machines::requests::HistoryRequests;
 use machines::rollbacks::Rollbacks;
+use machines::saves::Saves;
 use machines::shutdown::Shutdown;
 use membership::LocalNode;
 use node::{Host, Service};
@@ -133,7 +134,8 @@ impl Services {
         let history_requests = HistoryRequests::new(&local, &moves, &rollbacks, &inspector, &merges);
         let builds = Builds::new(&local, &quotas, &files, &templates, &tags, &volumes, &locator, &forks, &machines);
         let jobs = Jobs::new(&local, &quotas, &templates);
-        let shutdown = Shutdown::new(&local, &pauses, &moves, {
+        let saves = Saves::new(&local, &files, &paused, &volumes, &locator, &histories);
+        let shutdown = Shutdown::new(&local, &pauses, &moves, &saves, &checkpoints, {
             let jobs = Arc::clone(&jobs);
             move |state| jobs.runner().is_ok_and(|runner| runner.has_unrecorded_outputs(state))
         });

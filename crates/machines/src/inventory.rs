@@ -155,6 +155,7 @@ impl Machines {
             for (node, response) in member.call_others(&call, KILL_TIMEOUT).await {
                 match response {
                     Ok(there) => extend(&mut answer, there),
+                    Err(_) if member.has_stopped_empty(node) => {}
                     // The node's machines may still be running.
                     Err(error) => answer.failures.push(failure_of(error, format!("machines of node {node}"))),
                 }
@@ -444,7 +445,9 @@ async fn list_elsewhere(member: &Membership, caller: &Caller, query: &MachinesQu
     let mut has_more = false;
     for (node, response) in responses {
         let Ok(MachinesAnswer { machines, next, .. }) = response else {
-            answer.unheard.push(node);
+            if !member.has_stopped_empty(node) {
+                answer.unheard.push(node);
+            }
             continue;
         };
         has_more |= next.is_some();

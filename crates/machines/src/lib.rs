@@ -18,6 +18,7 @@ pub mod pause;
 pub mod programs;
 pub mod requests;
 pub mod rollbacks;
+pub mod saves;
 pub mod shutdown;
 
 use std::time::Duration;

@@ -256,13 +256,11 @@ impl Locator {
         request: MachineRequest,
         timeout: Duration,
     ) -> Result<Vec<Record>, OperationError> {
-        match self.local.member()?.call(node, &Call::of(&request), timeout).await {
+        let member = self.local.member()?;
+        let is_lookup = matches!(request, MachineRequest::Describe(_) | MachineRequest::List(_));
+        match member.call(node, &Call::of(&request), timeout).await {
             // A node that is too old for this route counts as having no machines.
-            Err(error)
-                if error.is_unknown_route() && matches!(request, MachineRequest::Describe(_) | MachineRequest::List(_)) =>
-            {
-                Ok(Vec::new())
-            }
+            Err(error) if is_lookup && (error.is_unknown_route() || member.has_stopped_empty(node)) => Ok(Vec::new()),
             response => Ok(response?),
         }
     }

@@ -215,7 +215,7 @@ impl Names {
             uses.ended = uses.ended.max(there.ended);
             uses.is_reserved |= there.is_reserved;
         }
-        (uses, silent.first().copied())
+        (uses, silent.into_iter().find(|node| !member.has_stopped_empty(*node)))
     }
 
     async fn last_lost(&self, name: &FullName) -> Option<(u64, MachineId)> {

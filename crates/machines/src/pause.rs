@@ -8,7 +8,7 @@
 //! While a node has taken a machine, no other node may run it. While it is unknown whether `Add` or `Remove` was committed, the
 //! machine stays stopped.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -30,10 +30,11 @@ use parking_lot::Mutex;
 use storage::bucket::BucketTier;
 use storage::files::{StoredFiles, fetch_image};
 use storage::paused::{CANDIDATES_MAX, PausedImages, entry, record_of};
+use storage::saved::SavedMachine;
 use storage::volumes::Volumes;
 use tenants::quotas::Quotas;
 use tokio::sync::Semaphore;
-use types::{Digest, MachineId, NodeId, Reason};
+use types::{MachineId, NodeId, Reason};
 
 use crate::POLL_INTERVAL;
 use crate::checkpoints::Checkpoints;
@@ -51,22 +52,6 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 const TURN_TIMEOUT: Duration = TRANSFER_TIMEOUT.saturating_sub(Duration::from_secs(10));
 /// Number of machines that a node pauses concurrently, per two cores. Other machines that are due to be paused keep running until their turn.
 const PAUSE_CONCURRENCY: usize = 4;
-
-/// Name of the on-disk record with the [`Preserved`] machines.
-pub(crate) const PRESERVED: &str = "paused-at-shutdown";
-
-/// Machines that a shutdown has paused, with the digests of their images. After another pause, a machine has another digest.
-pub(crate) type Preserved = BTreeMap<MachineId, Digest>;
-
-/// Purpose of a pause.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum PauseFor {
-    /// A request, or the end of a lifetime.
-    User,
-    /// The node stops, and resumes the machine when it starts again. The tenant's quota of storage does not apply, and the
-    /// machine may write to volumes.
-    Shutdown,
-}
 
 /// Pauses and resumes machines.
 pub struct Pauses {
@@ -128,7 +113,7 @@ impl Pauses {
                 (slot, this.locator.lock_here(id).await)
             };
             let (_slot, guard) = wait_for_turn(id, turn).await?;
-            this.pause_here(&guard?, PauseFor::User).await
+            this.pause_here(&guard?).await
         };
         wait_for_outcome(id, run_to_completion(pausing)).await
     }
@@ -241,7 +226,7 @@ impl Pauses {
                     let guard = this.local.lock_machine(id).await;
                     // The machine's lifetime may have been extended during the wait.
                     let is_due = this.local.service().machines().known(id).is_some_and(|machine| machine.is_due);
-                    if is_due && let Err(error) = this.pause_here(&guard, PauseFor::User).await {
+                    if is_due && let Err(error) = this.pause_here(&guard).await {
                         tracing::warn!(
                             machine = %id,
                             %error,
@@ -255,7 +240,7 @@ impl Pauses {
     }
 
     /// Pauses a machine of this node.
-    pub(crate) async fn pause_here(&self, guard: &MachineGuard, purpose: PauseFor) -> Result<PausedMachine, OperationError> {
+    async fn pause_here(&self, guard: &MachineGuard) -> Result<PausedMachine, OperationError> {
         let id = guard.id();
         let member = self.local.member()?;
         let state = member.read().await?;
@@ -265,14 +250,8 @@ impl Pauses {
             // Clients know this refusal by another code than that of a move or a rollback.
             return Err(OperationError::new(ErrorCode::BadRequest, error.to_string(), error.remedy()));
         }
-        let volumes = self.volumes.local_volumes()?;
-        if purpose == PauseFor::User {
-            self.local.service().machines().check_copyable(id)?;
-            self.quotas.check_storage_quota(&machine.tenant).await?;
-        } else if machine.writes_to_volume() {
-            volumes.check_handover()?;
-            self.local.run_unlimited(move |service| service.machines().sync_volumes(id)).await?;
-        }
+        self.local.service().machines().check_copyable(id)?;
+        self.quotas.check_storage_quota(&machine.tenant).await?;
         let mut transition = self.local.service().begin(guard, Step::Pause)?;
         let mut record = machine.record();
         self.checkpoints.keep_branch_state(id).await;
@@ -291,16 +270,7 @@ impl Pauses {
             Ok(saved) => saved,
             Err(error) => return self.local.cancel_with(transition, error.into()).await,
         };
-        if let Err(error) = volumes.publish_written(&mut record).await {
-            self.paused.unload(&image).await;
-            return self.local.cancel_with(transition, error).await;
-        }
         record.saved_bytes = self.local.store().entry(&names::paused(id, &image)).map(|entry| entry.data_bytes);
-        if purpose == PauseFor::Shutdown {
-            // This comes first, since the process may exit at any step.
-            let digest = image.digest;
-            update_preserved(member, move |preserved| _ = preserved.insert(id, digest)).await;
-        }
         let mut copies = vec![member.node()];
         let candidates = Catalog::of(&state).nodes_for_second_copy(id, member.node(), base.as_ref());
         match self.paused.copy(id, &image, candidates).await {
@@ -329,7 +299,6 @@ impl Pauses {
             }
             .into());
         }
-        volumes.forget_written(id, &record.terms).await;
         self.paused.release(id, &image).await;
         self.local.event_log().record(event("machine.paused", Lifecycle::Paused, &record));
         tracing::info!(machine = %id, copies = copies.len(), "paused");
@@ -455,7 +424,8 @@ impl Pauses {
                     return Ok(vec![machine.record()]);
                 }
                 let _guard = self.local.lock_machine(id).await;
-                Ok(machines.known(id).iter().map(Machine::record).collect())
+                let saved = SavedMachine::find(self.local.store(), id).map(|saved| saved.record);
+                Ok(Vec::from_iter(machines.known(id).as_ref().map(Machine::record).or(saved)))
             }
             MachineRequest::ForgetEnded(id) => Ok(Vec::from_iter(self.locator.forget_ended_here(id).await)),
             MachineRequest::ListResuming => {
@@ -551,7 +521,7 @@ fn view(local: &LocalNode, record: Record, lifecycle: Lifecycle, copies: Vec<Nod
     }
 }
 
-fn event(kind: &str, lifecycle: Lifecycle, record: &Record) -> ClusterEvent {
+pub(crate) fn event(kind: &str, lifecycle: Lifecycle, record: &Record) -> ClusterEvent {
     let labels = node::registry::visible_labels(&record.terms);
     ClusterEvent {
         machine: Some(record.id),
@@ -560,20 +530,6 @@ fn event(kind: &str, lifecycle: Lifecycle, record: &Record) -> ClusterEvent {
         name: record.name.as_ref().map(ToString::to_string),
         labels,
         ..ClusterEvent::new(kind, Some(&record.tenant))
-    }
-}
-
-/// Changes the record in one transaction. After a failure, machines stay paused until a user resumes them.
-pub(crate) async fn update_preserved(member: &Membership, change: impl FnOnce(&mut Preserved) + Send + 'static) {
-    let writing = member.disk.run(move |disk| {
-        disk.write(|writing| {
-            let mut preserved = writing.record(PRESERVED)?.unwrap_or_default();
-            change(&mut preserved);
-            writing.put_record(PRESERVED, &preserved)
-        })
-    });
-    if let Err(error) = writing.await {
-        tracing::warn!(%error, "cannot record the machines that are paused for a shutdown");
     }
 }
 

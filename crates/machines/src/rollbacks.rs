@@ -34,6 +34,7 @@ use node::registry::Machine;
 use node::settings::Record;
 use node::{MachineGuard, NodeError, Service, ShortId, history};
 use storage::images::Images;
+use storage::saved::SavedMachine;
 use tokio::time::Instant;
 use types::{MachineId, NodeId};
 use uuid::Uuid;
@@ -425,7 +426,7 @@ impl Rollbacks {
         let before = member.read().await?;
         check_upgraded(&before)?;
         let not_gone = |node: NodeId| HistoryError::NotGone { id, node: name_of(&before, node) };
-        if self.local.machine(id).is_ok() {
+        if self.local.machine(id).is_ok() || SavedMachine::find(self.local.store(), id).is_some() {
             return Err(not_gone(member.node()).into());
         }
         let others: Vec<NodeId> = before.nodes.keys().copied().filter(|node| *node != member.node()).collect();

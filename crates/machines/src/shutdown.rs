@@ -1,37 +1,52 @@
 //! Preserves the machines of a node that is being stopped, and resumes the paused ones when it starts again (decision 65).
 //!
 //! ```text
-//!  stop    refuse new machines ─▶ move each machine, or else record and pause it ─▶ wait until the moved memory has left
+//!  stop    refuse new machines ─▶ move each machine, or else save it ─▶ wait until the moved memory has left
 //!          ─▶ let tasks finish ─▶ wait until other nodes have its data ─▶ keep voting while they stop too ─▶ pass on leadership
-//!  start   resume the recorded machines that are still in that pause
+//!  start   report the losses ─▶ record the saved machines that the log lacks ─▶ resume those that are still in that pause
 //! ```
+//!
+//! Each wait for the cluster or for a guest gets only a share of the timeout, so that time remains for saving.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::ErrorCode;
 use api::wire::ResumeRequest;
 use control::State;
 use control::catalog::plan::awaited_copies;
 use control::state::{Life, Node, Task};
 use futures_util::{StreamExt, stream};
 use membership::capacity::Phase;
-use membership::{ClusterError, LocalNode, Membership, OperationError};
+use membership::directory::StopReport;
+use membership::{LocalNode, Membership, OperationError};
+use node::MachineGuard;
 use node::registry::Machine;
-use tokio::sync::Semaphore;
-use tokio::time::Instant;
+use parking_lot::Mutex;
+use storage::saved::SavedMachine;
+use tokio::sync::{Notify, Semaphore, watch};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use types::{Digest, MachineId, NodeId};
 
 use crate::POLL_INTERVAL;
+use crate::checkpoints::Checkpoints;
 use crate::moves::Moves;
-use crate::pause::{PRESERVED, PauseFor, Pauses, Preserved, update_preserved};
+use crate::pause::Pauses;
+use crate::saves::{PRESERVED, Preserved, Saves, update_preserved};
 
 /// Number of machines that are moved, paused or resumed at once, for two cores.
 const CONCURRENCY: usize = 4;
 /// Label with a whole number. Machines with a higher one are preserved first; the default is 0.
 const PRIORITY: &str = "priority";
-/// Number of attempts to preserve a machine, and the time that each waits for a quorum.
+/// Number of attempts to preserve a machine.
 const PRESERVE_ATTEMPTS: u32 = 3;
+/// The longest time without a quorum, after which machines are saved without one.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time that another operation on a machine gets to end, once the quorum is lost.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval at which the report on the disk follows the progress of a stop.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Time in which the reports of other nodes arrive, if they were stopped together with this one.
 const REPORT_DELAY: Duration = Duration::from_secs(3);
 /// Bounds of the delay before a resume is tried again.
@@ -43,6 +58,8 @@ pub struct Shutdown {
     local: Arc<LocalNode>,
     pauses: Arc<Pauses>,
     moves: Arc<Moves>,
+    saves: Arc<Saves>,
+    checkpoints: Arc<Checkpoints>,
     has_unrecorded_outputs: Box<dyn Fn(&State) -> bool + Send + Sync>,
 }
 
@@ -53,52 +70,82 @@ impl Shutdown {
         local: &Arc<LocalNode>,
         pauses: &Arc<Pauses>,
         moves: &Arc<Moves>,
+        saves: &Arc<Saves>,
+        checkpoints: &Arc<Checkpoints>,
         has_unrecorded_outputs: impl Fn(&State) -> bool + Send + Sync + 'static,
     ) -> Arc<Self> {
         Arc::new(Self {
             local: local.clone(),
             pauses: pauses.clone(),
             moves: moves.clone(),
+            saves: saves.clone(),
+            checkpoints: checkpoints.clone(),
             has_unrecorded_outputs: Box::new(has_unrecorded_outputs),
         })
     }
 
-    /// Refuses new machines from now on, and moves or pauses the running ones within `timeout`. Machines for which both fail are logged and keep
-    /// running. Does nothing outside a cluster.
-    pub async fn preserve_machines(&self, timeout: Duration) {
-        let Ok(member) = self.local.member() else { return };
-        let began = Instant::now();
+    /// Refuses new machines from now on, and moves or saves the running ones within `timeout`. Returns those for which both have
+    /// failed; they keep running. Does nothing outside a cluster.
+    pub async fn preserve_machines(&self, timeout: Duration) -> Vec<MachineId> {
+        let Ok(member) = self.local.member() else { return Vec::new() };
         member.capacity.set_phase(Phase::Preserving);
-        match tokio::time::timeout(timeout, self.move_or_pause_all(member, began + timeout / 2)).await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::warn!(%error, "cannot move or pause machines"),
-            Err(_) => tracing::warn!(?timeout, "timed out while moving and pausing machines"),
-        }
-        for id in self.machines_to_preserve() {
+        let stop = Stop::begin(member, timeout, StopReport::read(self.local.store()));
+
+        let finished = Notify::new();
+        let preserving = async {
+            tokio::select! {
+                biased;
+                () = Box::pin(self.preserve_all(&stop)) => {}
+                () = stop.watch_quorum() => {}
+                () = sleep_until(stop.at_percent(100)) => tracing::warn!(?timeout, "timed out while moving and pausing machines"),
+            }
+            finished.notify_one();
+        };
+        tokio::join!(preserving, self.report_progress(&stop, &finished));
+
+        let lost = self.unsaved_machines();
+        for id in &lost {
             tracing::warn!(machine = %id, "killing a machine that was neither moved nor paused");
         }
-        let moves = member.consensus.stale().moves_from(member.node());
+        self.write_report(&stop, &lost, "its --preserve-timeout has passed").await;
+
+        let saved = self.saves.unrecorded(member).len();
+        if saved > 0 {
+            tracing::warn!(
+                count = saved,
+                "some machines are only on this node's disk, and resume when it starts with a quorum"
+            );
+        }
+
+        // Without a quorum, the other nodes cannot take anything over.
+        if !stop.has_lost_quorum() || member.read().await.is_ok() {
+            self.hand_over_data(&stop).await;
+            close(&stop).await;
+        }
+        lost
+    }
+
+    /// Lets tasks finish, and waits until the nodes that stay have this node's data.
+    async fn hand_over_data(&self, stop: &Stop<'_>) {
+        let member = stop.member;
+        let own = member.node();
+        let moves = member.consensus.stale().moves_from(own);
         if moves > 0 {
             tracing::warn!(moves, "some moved machines may still need memory from this node");
         }
+
         // The other half of the time is for copies.
-        let own = member.node();
-        wait_for_staying_nodes(member, began + timeout / 2, |state| has_tasks(state, own)).await;
-        wait_while(member, began + timeout * 3 / 4, &self.has_unrecorded_outputs).await;
-        wait_for_staying_nodes(member, began + timeout, |state| !awaited_copies(state, own).is_empty()).await;
-        let objects = awaited_copies(&member.consensus.stale(), member.node());
+        wait_for_staying_nodes(member, stop.at_percent(50), |state| has_tasks(state, own)).await;
+        wait_while(member, stop.at_percent(75), &self.has_unrecorded_outputs).await;
+        wait_for_staying_nodes(member, stop.at_percent(100), |state| !awaited_copies(state, own).is_empty()).await;
+
+        let objects = awaited_copies(&member.consensus.stale(), own);
         if let Some(first) = objects.first() {
             tracing::warn!(count = objects.len(), %first, "some data is unavailable until this node starts again");
         }
         if (self.has_unrecorded_outputs)(&member.consensus.stale()) {
             tracing::warn!("the outputs of stopped tasks may be unavailable until this node starts again");
         }
-        member.capacity.set_phase(Phase::Closed);
-        // This report tells the other nodes that the stop was complete.
-        let is_unreported = |state: &State| !member.others().is_empty() && Phase::of(&state.nodes[&own]) != Phase::Closed;
-        wait_while(member, (began + timeout).min(Instant::now() + REPORT_DELAY), is_unreported).await;
-        wait_for_other_nodes(member, began, timeout).await;
-        member.consensus.transfer_leadership().await;
     }
 
     /// Returns the most valuable machines first: by their priority, and then the oldest, which have the most work in them.
@@ -109,69 +156,235 @@ impl Shutdown {
         machines.into_iter().map(|machine| machine.forked.id).collect()
     }
 
-    async fn move_or_pause_all(&self, member: &Membership, copy_deadline: Instant) -> Result<(), ClusterError> {
-        while member.capacity.has_forks_in_progress() {
-            tokio::time::sleep(POLL_INTERVAL).await;
+    /// Returns the machines that would be lost if the node exited now.
+    fn unsaved_machines(&self) -> Vec<MachineId> {
+        let state = self.local.stale_state();
+        let mut ids = self.machines_to_preserve();
+        ids.retain(|id| !self.is_saved(&state, *id));
+        ids
+    }
+
+    fn is_saved(&self, state: &State, id: MachineId) -> bool {
+        state.paused.contains_key(&id) || SavedMachine::find(self.local.store(), id).is_some()
+    }
+
+    async fn preserve_all(&self, stop: &Stop<'_>) {
+        let member = stop.member;
+        while member.capacity.has_forks_in_progress() && Instant::now() < stop.at_percent(25) {
+            sleep(POLL_INTERVAL).await;
         }
+
+        let had_machines = !self.machines_to_preserve().is_empty();
         for _ in 0..PRESERVE_ATTEMPTS {
-            let ids = self.machines_to_preserve();
-            if ids.is_empty() {
-                break;
+            self.preserve_each(stop).await;
+            while member.capacity.has_forks_in_progress() {
+                sleep(POLL_INTERVAL).await;
             }
-            wait_for_quorum(member).await?;
-            // A freeze copies a machine's private memory. One that is larger than the room has it to itself.
-            let room_mib = mib(node::available_memory().unwrap_or(u64::MAX) / 2).max(1);
-            let room = &Semaphore::new(room_mib as usize);
-            let preserving = stream::iter(ids).for_each_concurrent(node::cores::scale(CONCURRENCY), |id| async move {
-                let _room = room.acquire_many(mib(self.local.service().machines().measured_bytes(id)).min(room_mib)).await;
-                if let Err(error) = self.move_or_pause(id, copy_deadline).await {
-                    tracing::warn!(machine = %id, %error, remedy = error.remedy(), "cannot move or pause a machine");
-                }
-            });
-            preserving.await;
         }
-        // The replica may lag behind the last steps of a handover.
-        if member.consensus.stale().histories.handovers.values().any(|handover| handover.from == member.node())
+
+        // The quorum may be back, and the outcome of an abandoned move may be known.
+        if !self.saves.unrecorded(member).is_empty() && member.read().await.is_ok() {
+            self.record_saved(member).await;
+        }
+
+        // The replica may lag behind the last steps of a pause or a handover.
+        let has_moved = member.consensus.stale().histories.handovers.values().any(|handover| handover.from == member.node());
+        if (had_machines || has_moved)
+            && !stop.has_lost_quorum()
             && let Err(error) = member.read().await
         {
             tracing::debug!(%error, "cannot update the state of moves");
         }
         while member.consensus.stale().moves_from(member.node()) > 0 {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Makes one attempt to preserve each machine.
+    async fn preserve_each(&self, stop: &Stop<'_>) {
+        let ids = self.machines_to_preserve();
+        let concurrency = node::cores::scale(CONCURRENCY);
+
+        // The syncs of all writers together get a quarter of the time.
+        let writers = ids.iter().filter(|id| self.local.machine(**id).is_ok_and(|machine| machine.writes_to_volume())).count();
+        let turns = u32::try_from(writers.div_ceil(concurrency)).unwrap_or(u32::MAX).max(1);
+        let sync_timeout = stop.timeout / 4 / turns;
+
+        // A freeze copies a machine's private memory. One that is larger than the room has it to itself.
+        let room_mib = mib(node::available_memory().unwrap_or(u64::MAX) / 2).max(1);
+        let room = &Semaphore::new(room_mib as usize);
+
+        let preserving = stream::iter(ids).for_each_concurrent(concurrency, |id| async move {
+            let _room = room.acquire_many(mib(self.local.service().machines().measured_bytes(id)).min(room_mib)).await;
+            if let Err(error) = self.move_or_save(stop, id, sync_timeout).await {
+                tracing::warn!(machine = %id, %error, remedy = error.remedy(), "cannot move or pause a machine");
+                stop.failures.lock().insert(id, error.to_string());
+            }
+        });
+        preserving.await;
+    }
+
+    async fn move_or_save(&self, stop: &Stop<'_>, id: MachineId, sync_timeout: Duration) -> Result<(), OperationError> {
+        // The machine gets its limits again when it continues.
+        self.local.run_unlimited(move |service| service.machines().lift_rate_limits(id)).await?;
+
+        let moving = Box::pin(async {
+            wait_for_quorum(stop.member).await;
+            self.moves.move_anywhere(id, Some(stop.at_percent(50))).await
+        });
+        let why = match stop.with_quorum(stop.at_percent(75), moving).await {
+            Some(Ok(_)) => return Ok(()),
+            Some(Err(error)) => error.to_string(),
+            None if stop.has_lost_quorum() => "there is no quorum".to_owned(),
+            None => "there is no time for a move".to_owned(),
+        };
+
+        // A drain or a user may have moved, paused or killed it meanwhile.
+        let guard = self.lock(stop, id).await?;
+        let Some(machine) = self.local.service().machines().known(id).filter(is_preserved) else { return Ok(()) };
+        let needs_sync = machine.writes_to_volume() && !machine.is_stopped;
+        drop(machine);
+        tracing::info!(machine = %id, %why, "pausing a machine that cannot move");
+
+        // The saved memory has every write. The sync matters only to those who use the volume without resuming the machine.
+        if needs_sync {
+            let syncing = self.local.run_unlimited(move |service| service.machines().sync_volumes(id));
+            if timeout_at(stop.at_percent(75).min(Instant::now() + sync_timeout), syncing).await.is_err() {
+                tracing::warn!(machine = %id, "some writes reach their volume only when the machine resumes");
+            }
+        }
+        stop.with_quorum(stop.at_percent(50), Box::pin(self.checkpoints.keep_branch_state(id))).await;
+        self.save(stop, &guard).await
+    }
+
+    /// Locks a machine. Without a quorum, an operation that waits for the log never releases the lock.
+    async fn lock(&self, stop: &Stop<'_>, id: MachineId) -> Result<MachineGuard, OperationError> {
+        if let Some(guard) = stop.with_quorum(stop.at_percent(100), self.local.lock_machine(id)).await {
+            return Ok(guard);
+        }
+
+        timeout(LOCK_TIMEOUT, self.local.lock_machine(id)).await.map_err(|_| {
+            OperationError::new(ErrorCode::Busy, "another operation on the machine waits for a quorum", "start the voters")
+        })
+    }
+
+    async fn save(&self, stop: &Stop<'_>, guard: &MachineGuard) -> Result<(), OperationError> {
+        let saved = self.saves.save(guard).await?;
+
+        // Lookups find the stopped machine here until the log has it.
+        let recorded = match saved.was_moving {
+            true => None,
+            false => stop.with_quorum(stop.at_percent(95), self.saves.record(guard, &saved)).await,
+        };
+        self.saves.leave(guard, &saved).await?;
+
+        match recorded {
+            // Without a quorum, the claim lapses at the restart.
+            Some(Ok(())) => _ = stop.with_quorum(stop.at_percent(100), self.saves.release(&saved)).await,
+            Some(Err(error)) => tracing::warn!(machine = %guard.id(), %error, "cannot record a saved machine; will retry"),
+            None => tracing::info!(machine = %guard.id(), "saved to this node's disk"),
         }
         Ok(())
     }
 
-    async fn move_or_pause(&self, id: MachineId, copy_deadline: Instant) -> Result<(), OperationError> {
-        let Err(why) = self.moves.move_anywhere(id, Some(copy_deadline)).await else { return Ok(()) };
-        let guard = self.local.lock_machine(id).await;
-        // A drain or a user may have moved, paused or killed it meanwhile.
-        if !self.local.service().machines().known(id).as_ref().is_some_and(is_preserved) {
-            return Ok(());
-        }
-        tracing::info!(machine = %id, %why, "pausing a machine that cannot move");
-        self.pauses.pause_here(&guard, PauseFor::Shutdown).await.map(drop)
+    /// Makes one attempt to record each saved machine that the log lacks.
+    async fn record_saved(&self, member: &Membership) {
+        let unrecorded = stream::iter(self.saves.unrecorded(member));
+        let recording = unrecorded.for_each_concurrent(node::cores::scale(CONCURRENCY), |saved| async move {
+            let id = saved.record.id;
+            if let Err(error) = self.saves.record_late(saved).await {
+                tracing::warn!(machine = %id, %error, remedy = error.remedy(), "cannot record a saved machine; will retry");
+            }
+        });
+        recording.await;
     }
 
-    /// Resumes the machines that the last shutdown has paused. Retries until each has been resumed or killed, since the node may
+    /// Keeps the unsaved machines in the report until `finished`, in case the process is killed.
+    async fn report_progress(&self, stop: &Stop<'_>, finished: &Notify) {
+        let mut reported = Vec::new();
+        loop {
+            let unsaved = self.unsaved_machines();
+            if unsaved != reported {
+                self.write_report(stop, &unsaved, "the node was killed during its stop").await;
+                reported = unsaved;
+            }
+            if timeout(PROGRESS_INTERVAL, finished.notified()).await.is_ok() {
+                return;
+            }
+        }
+    }
+
+    /// Stores the losses of a stop. `default_cause` applies to the machines for which no attempt has failed.
+    async fn write_report(&self, stop: &Stop<'_>, lost: &[MachineId], default_cause: &str) {
+        let mut report = stop.earlier_losses.clone();
+        for id in lost {
+            let cause = stop.failures.lock().get(id).cloned().unwrap_or_else(|| default_cause.to_owned());
+            report.add(&self.local, *id, format!("node {} has stopped without preserving it: {cause}", stop.member.name()));
+        }
+        self.store_report(report).await;
+    }
+
+    async fn store_report(&self, report: StopReport) {
+        if let Err(error) = self.local.host().work(move |service| report.write(service.images().store())).await {
+            tracing::warn!(%error, "cannot store the list of machines that a stop has lost");
+        }
+    }
+
+    /// Tells the voters which machines the last stop has lost.
+    async fn send_report(&self, member: &Membership) {
+        let mut report = StopReport::read(self.local.store());
+        if report.lost.is_empty() {
+            return;
+        }
+
+        // A machine may have been saved after the report was last written.
+        let state = wait_for_registration(member).await;
+        report.lost.retain(|entry| !self.is_saved(&state, entry.machine.id));
+        report.send(member).await;
+
+        // The report may already list the machines of the next shutdown.
+        if !member.capacity.is_closed() {
+            self.store_report(StopReport::default()).await;
+        }
+    }
+
+    /// Resumes the machines that the last shutdown has saved. Retries until each has been resumed or killed, since the node may
     /// be cordoned or short of memory at first.
     pub async fn resume_preserved(self: Arc<Self>) {
         let Ok(member) = self.local.member() else { return };
+        self.send_report(member).await;
+
         let this = &self;
         let mut delay = RESUME_DELAY_MIN;
         loop {
+            if !self.saves.unrecorded(member).is_empty() {
+                wait_for_registration(member).await;
+                // The next shutdown records its machines itself.
+                if member.capacity.is_closed() {
+                    return;
+                }
+                self.record_saved(member).await;
+            }
+
             let preserved = match member.disk.run(|disk| disk.record::<Preserved>(PRESERVED)).await {
                 Ok(preserved) => preserved.unwrap_or_default(),
                 Err(error) => return tracing::warn!(%error, "cannot list the machines that the last shutdown has paused"),
             };
-            while !preserved.is_empty() && !member.read().await.is_ok_and(|state| member.is_registered(&state)) {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-            // The record may already list the machines of the next shutdown.
-            if preserved.is_empty() || member.capacity.is_closed() {
+            if preserved.is_empty() && self.saves.unrecorded(member).is_empty() {
                 return;
             }
+
+            // The record may already list the machines of the next shutdown.
+            wait_for_registration(member).await;
+            if member.capacity.is_closed() {
+                return;
+            }
+
             let resuming = stream::iter(preserved).for_each_concurrent(node::cores::scale(CONCURRENCY), |(id, digest)| async move {
+                // The entry that records this machine may yet be committed.
+                if SavedMachine::find(this.local.store(), id).is_some() {
+                    return;
+                }
                 match this.resume_if_unchanged(member, id, digest).await {
                     Ok(()) => update_preserved(member, move |all| all.retain(|other, of| (*other, *of) != (id, digest))).await,
                     Err(error) => {
@@ -180,7 +393,7 @@ impl Shutdown {
                 }
             });
             resuming.await;
-            tokio::time::sleep(delay).await;
+            sleep(delay).await;
             delay = (delay * 2).min(RESUME_DELAY_MAX);
         }
     }
@@ -193,6 +406,67 @@ impl Shutdown {
     }
 }
 
+/// The deadlines and the progress of one stop.
+struct Stop<'a> {
+    member: &'a Membership,
+    began: Instant,
+    timeout: Duration,
+    is_quorum_lost: watch::Sender<bool>,
+    /// The last error of each machine for which an attempt has failed.
+    failures: Mutex<BTreeMap<MachineId, String>>,
+    /// Losses of earlier stops that no voter has heard of.
+    earlier_losses: StopReport,
+}
+
+impl<'a> Stop<'a> {
+    fn begin(member: &'a Membership, timeout: Duration, earlier_losses: StopReport) -> Self {
+        let is_quorum_lost = watch::Sender::new(false);
+        Self { member, began: Instant::now(), timeout, is_quorum_lost, failures: Mutex::default(), earlier_losses }
+    }
+
+    /// Returns the time at which this share of the timeout has passed.
+    fn at_percent(&self, percent: u32) -> Instant {
+        self.began + self.timeout / 100 * percent
+    }
+
+    fn has_lost_quorum(&self) -> bool {
+        *self.is_quorum_lost.borrow()
+    }
+
+    /// Tracks whether the cluster has a quorum. Never returns.
+    async fn watch_quorum(&self) {
+        let silence_max = QUORUM_TIMEOUT.min(self.timeout / 4);
+        loop {
+            let is_lost = timeout(silence_max, wait_for_quorum(self.member)).await.is_err();
+            self.is_quorum_lost.send_replace(is_lost);
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Runs work that needs the log. Abandons it at the deadline, or when the quorum is lost.
+    async fn with_quorum<T>(&self, deadline: Instant, work: impl Future<Output = T>) -> Option<T> {
+        let mut is_lost = self.is_quorum_lost.subscribe();
+        let loss = async move { is_lost.wait_for(|is_lost| *is_lost).await.is_ok() };
+        tokio::select! {
+            biased;
+            _ = loss => None,
+            () = sleep_until(deadline) => None,
+            output = work => Some(output),
+        }
+    }
+}
+
+/// Tells the other nodes that the stop is complete, and keeps the quorum for as long as they need it.
+async fn close(stop: &Stop<'_>) {
+    let member = stop.member;
+    member.capacity.set_phase(Phase::Closed);
+    let is_unreported = |state: &State| !member.others().is_empty() && Phase::of(&state.nodes[&member.node()]) != Phase::Closed;
+    wait_while(member, stop.at_percent(100).min(Instant::now() + REPORT_DELAY), is_unreported).await;
+
+    wait_for_other_nodes(member, stop.began, stop.timeout).await;
+    member.consensus.transfer_leadership().await;
+}
+
 fn mib(bytes: u64) -> u32 {
     u32::try_from(bytes >> 20).unwrap_or(u32::MAX)
 }
@@ -202,12 +476,18 @@ fn is_preserved(machine: &Machine) -> bool {
     machine.is_live() && machine.purpose.is_user()
 }
 
-async fn wait_for_quorum(member: &Membership) -> Result<(), ClusterError> {
-    let began = Instant::now();
+async fn wait_for_quorum(member: &Membership) {
+    while member.read().await.is_err() {
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns an up-to-date state that lists this node's current incarnation.
+async fn wait_for_registration(member: &Membership) -> Arc<State> {
     loop {
         match member.read().await {
-            Err(_) if began.elapsed() < QUORUM_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
-            read => return read.map(drop),
+            Ok(state) if member.is_registered(&state) => return state,
+            _ => sleep(POLL_INTERVAL).await,
         }
     }
 }
@@ -228,14 +508,14 @@ async fn wait_while(member: &Membership, deadline: Instant, is_needed: impl Fn(&
     };
     let waiting = async {
         while must_wait() {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
             // One read may fall into an election.
             if member.read().await.is_err() && member.read().await.is_err() {
                 break;
             }
         }
     };
-    tokio::time::timeout_at(deadline, waiting).await.unwrap_or_default();
+    timeout_at(deadline, waiting).await.unwrap_or_default();
 }
 
 fn has_tasks(state: &State, id: NodeId) -> bool {
@@ -248,7 +528,7 @@ async fn wait_for_other_nodes(member: &Membership, began: Instant, timeout: Dura
     if member.others().is_empty() || !member.consensus.voters().contains(&member.node()) {
         return;
     }
-    tokio::time::sleep(REPORT_DELAY.min(timeout).saturating_sub(began.elapsed())).await;
+    sleep(REPORT_DELAY.min(timeout).saturating_sub(began.elapsed())).await;
     let is_needed = |state: &State| {
         state
             .nodes
@@ -256,6 +536,6 @@ async fn wait_for_other_nodes(member: &Membership, began: Instant, timeout: Dura
             .any(|(id, node)| *id != member.node() && node.life == Life::Up && Phase::of(node) == Phase::Preserving)
     };
     while began.elapsed() < timeout && member.read().await.is_ok_and(|state| is_needed(&state)) {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -61,7 +61,7 @@ pub use registry::MachineGuard;
 pub use service::Service;
 pub use settings::MachineSettings;
 pub use storage::StorageSettings;
-pub use store::Store;
+pub use store::{Notes, Store};
 pub use trust::{TrustError, TrustStore};
 pub use vm::Class;
 pub use vm::host::{available_memory, total_memory};

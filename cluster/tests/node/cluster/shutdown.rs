@@ -1,10 +1,12 @@
 //! Nodes that stop with `--on-stop preserve`, and lookups of machines while a node is silent.
 
+use std::io::{Read, Write};
+
 use rustix::process::Signal;
 
 use super::stage::Cluster;
 use crate::linux::{self, in_time, sh};
-use crate::support::{Node, ids};
+use crate::support::{Node, connect, eventually, ids};
 
 fn preserving(name: &str, nodes: usize, voters: usize) -> Cluster {
     let mut cluster = Cluster::unstarted(name, nodes);
@@ -56,20 +58,28 @@ fn real_restart_of_a_single_node_keeps_its_machines() {
 }
 
 #[test]
-fn real_machines_leave_a_stopping_node_and_are_killed_without_a_quorum() {
+fn real_machines_leave_a_stopping_node_and_are_saved_without_a_quorum() {
     let mut cluster = preserving("leave", 3, 1);
     let machines = machines_on(&cluster, 1, "5");
     stop(&mut cluster, 1);
     assert_intact(&cluster, 0, &machines);
     assert_eq!(cluster.node(0).json(&["log", &machines[0]])["events"][1]["kind"], "move");
 
-    let lost = machines_on(&cluster, 2, "1").remove(0);
+    let listed = cluster.node(0).cli(&["ls"]);
+    assert!(listed.code == Some(0) && listed.err.is_empty(), "the stopped node hides no machine: {listed:?}");
+
+    // Without a quorum, the machine is saved, and does not run until the voter is back.
+    let saved = machines_on(&cluster, 2, "1");
     cluster.crash(0);
     cluster.signal(2, Signal::TERM);
-    let is_named =
-        || cluster.node(2).log().lines().any(|line| line.contains("neither moved nor paused") && line.contains(&lost));
-    in_time("the node gives up", is_named);
+    in_time("the node saves its machines", || cluster.node(2).log().contains("only on this node's disk"));
     cluster.wait(2);
+    cluster.start(2);
+    assert_eq!(cluster.node(2).machines(), Vec::<String>::new());
+
+    cluster.start(0);
+    in_time("the machine is resumed", || linux::exec(cluster.node(2), &saved[0], "true").code == Some(0));
+    assert_intact(&cluster, 2, &saved);
 }
 
 #[test]
@@ -125,7 +135,54 @@ fn real_stop_preserves_by_priority_and_keeps_its_timeout() {
     cluster.start_with(0, &["--preserve-timeout=1ms"]);
     in_time("the machines are resumed", || cluster.node(0).machines().len() == 9);
     stop(&mut cluster, 0);
-    assert!(std::fs::read_to_string(&log).unwrap().contains("timed out while moving and pausing"));
+    let lines = std::fs::read_to_string(&log).unwrap();
+    assert!(lines.contains("timed out while moving and pausing") && lines.contains("could not preserve"), "{lines}");
+
+    // The only voter has restarted, and still names the losses and their cause.
+    let lost = membership::directory::lost_at_last_stop(&cluster.directory(0).join("data")).unwrap();
+    let last = lost.last().expect("a machine was lost").id.to_string();
+    cluster.start(0);
+    let node = cluster.node(0);
+    eventually("the loss is listed", || ids(&node.json(&["ls", "--all"])["machines"]).contains(&last));
+    let shown = node.cli(&["show", &last]);
+    assert!(format!("{}{}", shown.out, shown.err).contains("--preserve-timeout has passed"), "{shown:?}");
+}
+
+#[test]
+fn real_stop_keeps_a_writer_that_waits_for_its_disk_rate() {
+    let mut cluster = Cluster::unstarted("slow", 1);
+    cluster.node_args = vec![linux::cpu(), "--on-stop=preserve".to_owned(), "--preserve-timeout=28s".to_owned()];
+    let mut cluster = cluster.joined(1);
+    let node = cluster.node(0);
+    linux::provide(node, linux::BASE);
+    node.json(&["volume", "create", "home", "--size", "64MiB"]);
+    let writer = ids(&node.json(&["fork", "base", "-v", "home:/h", "--disk-rate", "64KiB"])["children"]).remove(0);
+
+    // At that rate the data takes longer than the stop may.
+    sh(node, &writer, "head -c 3000000 /dev/zero >/h/file; echo end >>/h/file; sync >/dev/null 2>&1 &");
+    stop(&mut cluster, 0);
+    let log = std::fs::read_to_string(cluster.directory(0).join("log")).unwrap();
+    assert!(!log.contains("neither moved nor paused"), "{log}");
+
+    cluster.start(0);
+    let node = cluster.node(0);
+    in_time("the writer is resumed", || linux::exec(node, &writer, "true").code == Some(0));
+    assert_eq!(sh(node, &writer, "tail -c 4 /h/file"), "end");
+    assert_eq!(node.json(&["show", &writer])["machine"]["rate_limits"]["disk_bytes_per_second"], 64 << 10);
+}
+
+#[test]
+fn follower_of_events_does_not_hold_up_a_stop() {
+    let mut node = Node::start("");
+    let mut follower = connect(&node.socket);
+    follower.write_all(b"GET /v1/events HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+    let mut status = [0; 12];
+    follower.read_exact(&mut status).unwrap();
+    assert_eq!(&status, b"HTTP/1.1 200");
+
+    node.signal(Signal::TERM);
+    assert!(node.wait().success());
+    assert!(!node.log().contains("did not finish in time"), "{}", node.log());
 }
 
 #[test]

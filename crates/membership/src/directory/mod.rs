@@ -5,9 +5,11 @@
 //! |---|---|
 //! | this one | the messages, and the queries |
 //! | `reporter` | sends this node's changes to each voter |
+//! | `stop_report` | the machines that a stop has failed to preserve |
 //! | `table` | a voter's table of machines |
 
 mod reporter;
+mod stop_report;
 mod table;
 
 use std::collections::BTreeMap;
@@ -25,6 +27,7 @@ use types::{MachineId, NodeId, Tenant};
 use crate::peers::{Call, Message};
 use crate::{LocalNode, Membership};
 pub use reporter::report_machines;
+pub use stop_report::{StopReport, lost_at_last_stop};
 pub(crate) use table::Table;
 
 /// Timeout for the location of a machine. Without it, all nodes are asked.
@@ -73,6 +76,8 @@ pub enum DirectoryRequest {
     FindLost(u32),
     /// List the running and the lost machines of a node.
     OfNode(NodeId),
+    /// Record that the sender has lost these machines in a stop. Released versions refuse this.
+    AddLost(Vec<Entry>),
 }
 
 /// A voter's response. Only one field applies to each request.
@@ -98,6 +103,7 @@ impl Membership {
             DirectoryRequest::Lost(tenant) => response.machines = table.lost(tenant.as_ref()),
             DirectoryRequest::FindLost(digits) => response.machines = table.find_lost(digits),
             DirectoryRequest::OfNode(node) => response.machines = table.of_node(node),
+            DirectoryRequest::AddLost(entries) => table.add_lost(from, entries),
         }
         response
     }

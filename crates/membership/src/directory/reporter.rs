@@ -87,7 +87,7 @@ impl Replica {
     }
 }
 
-fn entry(local: &LocalNode, id: MachineId, since_unix_ms: u64) -> Option<Entry> {
+pub(super) fn entry(local: &LocalNode, id: MachineId, since_unix_ms: u64) -> Option<Entry> {
     let facts = local.service().machines().known(id).filter(|machine| !machine.purpose.is_inspection())?;
     let machine = api::wire::Machine { node: Some(local.id()), ..node::view::machine(&facts, None, |_| None) };
     Some(Entry { machine, vcpus: facts.class.vcpu_count(), memory_bytes: facts.class.memory().bytes(), since_unix_ms })

@@ -80,6 +80,15 @@ impl Table {
         true
     }
 
+    /// Takes the machines that a node has failed to preserve in a stop. Each has the cause of its end.
+    pub(super) fn add_lost(&mut self, node: NodeId, entries: Vec<Entry>) {
+        for mut entry in entries {
+            entry.machine.node = Some(node);
+            self.running.remove(&key(node, entry.machine.id));
+            self.missing.push(entry);
+        }
+    }
+
     /// Marks the machines of nodes that are lost, have left or have restarted as ended. Returns the events since the last call.
     pub(super) fn update(&mut self, state: &State, now_unix_ms: u64) -> Vec<ClusterEvent> {
         let mut gone: Vec<_> = self.missing.drain(..).map(|entry| (entry, "has restarted")).collect();
@@ -101,12 +110,25 @@ impl Table {
             if has_moved || state.paused.contains_key(&machine.id) {
                 continue;
             }
-            let reason = Reason::NodeLost.code().to_owned();
-            let detail = format!("node {} {cause}", machine.node.map(|node| name_of(state, node)).unwrap_or_default());
+
+            // A loss has one event, but the node's own report knows the cause best.
+            let reported = machine.ended.take();
+            if let Some(known) = self.lost.get_mut(&machine.id) {
+                if reported.is_some() && known.machine.node == machine.node {
+                    known.machine.ended = reported;
+                }
+                continue;
+            }
+
+            let ended = reported.unwrap_or_else(|| EndedBecause {
+                reason: Reason::NodeLost.code().to_owned(),
+                detail: format!("node {} {cause}", machine.node.map(|node| name_of(state, node)).unwrap_or_default()),
+                unix_ms: now_unix_ms,
+            });
             (machine.state, machine.lifecycle, machine.ends_unix_ms) = (wire::State::Ended, Some(Lifecycle::Ended), None);
             machine.published.clear();
-            events.push(event("machine.ended", machine, Some(reason.clone()), &detail));
-            machine.ended = Some(EndedBecause { reason, detail, unix_ms: now_unix_ms });
+            events.push(event("machine.ended", machine, Some(ended.reason.clone()), &ended.detail));
+            machine.ended = Some(ended);
             self.lost_order.push_back(machine.id);
             self.lost.insert(machine.id, entry);
         }

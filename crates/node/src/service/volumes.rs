@@ -155,14 +155,11 @@ impl Machines {
     /// # Errors
     /// If the guest fails or takes too long. The volumes then keep what it has flushed before.
     pub fn flush_volumes(&self, id: MachineId) -> Result<(), EngineError> {
-        let writer = self.known(id).filter(Machine::writes_to_volume);
-        let Some(mut limits) = writer.map(|machine| machine.terms.rate_limits) else { return Ok(()) };
-        if !limits.is_empty() {
-            // The machine's own limits must not make the flush time out. If the worker is gone, the flush reports that.
-            limits.cpu_millis = limits.cpu_millis.map(|millis| millis.max(FLUSH_CPU_MILLIS));
-            limits.disk_bytes_per_second = limits.disk_bytes_per_second.and(Some(FLUSH_BYTES_PER_SECOND));
-            self.engine.limit_rates(id, limits).unwrap_or_default();
+        if self.known(id).is_none_or(|machine| !machine.writes_to_volume()) {
+            return Ok(());
         }
+
+        self.lift_rate_limits(id);
         let stream = self.engine.connect(id).map_err(|_| AgentError::Gone);
         let client = stream.and_then(|stream| BlockingClient::handshake(stream, FLUSH_TIMEOUT));
         client.and_then(|mut client| client.request_done(&ToAgent::FreezeVolumes)).map_err(|error| {
@@ -172,6 +169,19 @@ impl Machines {
                 "check that the node's store has room (farfork store), and run `sync` before a machine ends".to_owned();
             EngineError { kind: ErrorKind::Refused, message, remedy }
         })
+    }
+
+    /// Lifts the limits on the disk and the CPU of a machine that is about to end on this node, so that they cannot make its
+    /// last flush or its freeze time out.
+    pub fn lift_rate_limits(&self, id: MachineId) {
+        let limits = self.known(id).map(|machine| machine.terms.rate_limits);
+        let Some(mut limits) = limits.filter(|limits| !limits.is_empty()) else { return };
+
+        limits.cpu_millis = limits.cpu_millis.map(|millis| millis.max(FLUSH_CPU_MILLIS));
+        limits.disk_bytes_per_second = limits.disk_bytes_per_second.and(Some(FLUSH_BYTES_PER_SECOND));
+        if let Err(error) = self.engine.limit_rates(id, limits) {
+            tracing::debug!(machine = %id, %error, "cannot lift the machine's rate limits; it has probably exited");
+        }
     }
 
     /// Has a guest write its cached changes to its volumes, which it goes on using. Logs a failure.

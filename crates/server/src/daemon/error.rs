@@ -58,6 +58,8 @@ pub enum StartError {
     Listen { address: SocketAddr, flag: &'static str, source: io::Error },
     #[error("cannot set up the process of the node daemon: {0}")]
     Runtime(io::Error),
+    #[error("the node has stopped, and has killed {count} of its machines, which it could not preserve")]
+    MachinesLost { count: usize },
 }
 
 impl StartError {
@@ -82,6 +84,7 @@ impl StartError {
             | Self::UnencryptedGateway(_)
             | Self::Listen { .. } => "USAGE",
             Self::Runtime(_) => "RUNTIME",
+            Self::MachinesLost { .. } => types::Reason::NodeLost.code(),
         }
     }
 
@@ -107,6 +110,9 @@ impl StartError {
                 "pass --e2b-certificate and --e2b-key, or --e2b-plain behind a proxy that terminates TLS"
             }
             Self::Listen { flag, .. } => return format!("choose another address or port with {flag}"),
+            Self::MachinesLost { .. } => {
+                "after the next start, `farfork ls --all` lists them, and `farfork show` gives the cause"
+            }
             Self::Runtime(_) => "check the limits on processes and file descriptors (`farfork doctor`)",
         };
         fixed.to_owned()
@@ -117,6 +123,7 @@ impl StartError {
     pub fn exit_code(&self) -> ExitCode {
         match self {
             Self::Engine(EngineError { kind: ErrorKind::Host, .. }) => ExitCode::Unreachable,
+            Self::MachinesLost { .. } => ExitCode::Partial,
             Self::Data(_)
             | Self::Socket(_)
             | Self::Engine(_)

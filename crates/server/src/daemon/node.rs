@@ -120,23 +120,24 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
         tracing::info!(socket = %socket.path().display(), data = %data.path().display(), node = %data.node(), "ready");
         notify_service_manager(NotifyState::Ready);
         let services = app.services().clone();
+        let mut lost = Vec::new();
         // The API is served meanwhile, since other nodes and clients follow the machines through it.
         let stopping = async {
             stop.first().await;
             if let Some(timeout) = settings.preserve_timeout {
-                services.shutdown.preserve_machines(timeout).await;
+                lost = services.shutdown.preserve_machines(timeout).await;
             }
         };
         let served = serve(socket, https, app, access, stopping).await;
         services.metering.copy_before_exit().await;
         peers.stop().await;
-        served.map_err(StartError::Runtime)
+        served.map(|()| lost).map_err(StartError::Runtime)
     });
     // Do not wait for blocking tasks: one that hangs must not keep the process alive.
     runtime.shutdown_background();
-    served?;
+    let lost = served?;
     tracing::info!("stopped");
-    Ok(())
+    if lost.is_empty() { Ok(()) } else { Err(StartError::MachinesLost { count: lost.len() }) }
 }
 
 /// Starts a new session (`setsid`), and waits for the parent to send a byte on stdin. Returns `false` if stdin closes first.
