@@ -77,7 +77,7 @@ pub(super) fn run(arguments: &Arguments, output: Output) -> Result<ExitCode, Cli
         output.answer(&serde_json::to_vec(&report).expect("the value serializes to JSON"), String::new)?;
         return Err(CliError::Usage {
             message: "nothing was changed".to_owned(),
-            remedy: "make sure that the other nodes are stopped, then repeat the command with --yes".to_owned(),
+            remedy: "stop the other nodes and keep their stores, then repeat the command with --yes".to_owned(),
         });
     };
     (report.node, report.set_aside) = (Some(node), set_aside.map(|file| path.join(file)));

@@ -260,7 +260,7 @@ impl NotTrusted {
             Self::Unknown { .. } | Self::Unreadable(_) | Self::Handshake { .. } => {
                 "trust must be mutual: on each node, run `farfork trust add` with the output of `farfork trust show` from the other"
             }
-            Self::Revoked { .. } => "join the node again with an empty data directory and a new token",
+            Self::Revoked { .. } => "join the node again with a new token, and a new data directory with its old store/",
             Self::NoVoter { .. } => "create a new token on a voter, and check which node is at the old token's address",
             Self::OtherCluster { .. } => "use a token from the cluster at this address, or correct the address",
             Self::NotYetValid { .. } => "synchronize the clocks of both nodes",

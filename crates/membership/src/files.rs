@@ -112,7 +112,7 @@ impl MemberFilesError {
             Self::Whole { .. } => "start the node: farfork node",
             Self::File { .. } => "check the disk and the owner of the data directory",
             Self::Missing { .. } | Self::Damaged { .. } => {
-                "restore the file from a backup (but never raft.redb), or remove this node with `farfork node rm` and join again with an empty directory"
+                "restore the file from a backup (but never raft.redb), or remove this node with `farfork node rm` and join again with only its store/"
             }
             Self::Newer { .. } => "use the newer version of farfork that wrote them",
             Self::Taken { .. } => "choose another directory with --data, or start the node in its existing cluster",

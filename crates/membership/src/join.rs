@@ -348,7 +348,7 @@ pub(crate) fn refused(refusal: &Refusal) -> Reply {
     let remedy = match refusal {
         // The usual advice for this refusal requires a running node, but the sender's node cannot start, so give different
         // advice.
-        Refusal::UnknownNode(_) => "join the node again, with an empty data directory and a new token",
+        Refusal::UnknownNode(_) => "join the node again with a new token, and a new data directory with its old store/",
         other => other.remedy(),
     };
     Reply::Refused { message: refusal.to_string(), remedy: remedy.to_owned() }
@@ -426,7 +426,7 @@ impl Membership {
     ) -> Result<(Name, Role), Reply> {
         let refused_for = |why: &dyn std::fmt::Display| Reply::Refused {
             message: format!("the node cannot prove its previous identity: {why}"),
-            remedy: "join the node again, with an empty data directory and a new token".to_owned(),
+            remedy: "join the node again with a new token, and a new data directory with its old store/".to_owned(),
         };
         let old = Certificate::from_der(certificate).map_err(|error| refused_for(&error))?;
         let now = clock::wall();
@@ -467,7 +467,7 @@ impl Membership {
         let node = state.nodes.get(&presented.peer().node).filter(|_| self.trust.is_cluster_member(presented.peer()));
         let refused = || Reply::Refused {
             message: "the certificate does not belong to a member of this cluster".to_owned(),
-            remedy: "join the node again, with an empty data directory and a new token".to_owned(),
+            remedy: "join the node again with a new token, and a new data directory with its old store/".to_owned(),
         };
         node.map(|node| (node.facts.name.clone(), node.role)).ok_or_else(refused)
     }

@@ -124,7 +124,7 @@ impl Refusal {
             Self::RecordChanged => "read it again",
             Self::RecordsTooLarge(_) => "remove unused records, such as those of containers: docker container prune",
             Self::UnknownJob(_) => "jobs are removed one day after they finish",
-            Self::Revoked(_) => "join the node again with an empty data directory and a new token",
+            Self::Revoked(_) => "join the node again with a new token, and a new data directory with its old store/",
             Self::OldStart { .. } => "no action needed: the node's newer incarnation has taken over",
             Self::GivenUp(_) => "no action needed: the node rejoins automatically when it can reach the cluster",
             Self::Closed(_) => "undrain or uncordon it, or choose another node",
@@ -146,7 +146,7 @@ impl Refusal {
             Self::BadToken => {
                 "create a new token on a voter: farfork cluster token NAME, or for workers farfork cluster pool add NAME"
             }
-            Self::NodeExists(_) => "join with an empty data directory, which gives the node a new ID",
+            Self::NodeExists(_) => "join with a new data directory, which gives the node a new ID; move its store/ there",
             Self::OtherName(_) => "join under that name, or create a token for this node's name",
             Self::NameTaken(_) => "choose another name, or remove the node that has it: farfork node rm",
             Self::UserExists(_) => {
@@ -173,7 +173,7 @@ impl Refusal {
             }
             Self::HasPaused { .. } => "drain it and wait until another node has a copy, or kill the machine",
             Self::KeyReused(_) => "use a new idempotency key for each request",
-            Self::Replaced { .. } => "start the node with the repaired data directory, or join it again with an empty one",
+            Self::Replaced { .. } => "start the node with the repaired data directory, or join it again with only its store/",
             Self::LastVoter(_) => {
                 "the cluster's state was lost with this node's log; create a new cluster, and restore a backup into it (farfork restore)"
             }

@@ -268,7 +268,7 @@ impl Reconciler {
             return;
         }
         tracing::error!(
-            remedy = "if the node was removed, restart it; if it was revoked, join it again with an empty data directory",
+            remedy = "if the node was removed, restart it; if it was revoked, join it again with only its store/",
             "this node was removed from its cluster or revoked: killing its machines"
         );
         if self.kill_all().await {
