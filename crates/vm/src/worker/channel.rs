@@ -91,7 +91,8 @@ impl Channel {
         let looked =
             rustix::io::retry_on_intr(|| rustix::net::recvmsg(&self.0, &mut [], &mut RecvAncillaryBuffer::new(&mut []), peek));
         let length = match looked {
-            Err(rustix::io::Errno::CONNRESET) => return Err(ReceiveError::Gone),
+            // The peer has exited with unread input. The kernel reports that once, ahead of the peer's last messages.
+            Err(rustix::io::Errno::CONNRESET) => return self.receive_with(buffer, flags),
             looked => looked.map_err(io::Error::from)?.bytes,
         };
         if length > MESSAGE_SIZE_MAX {
@@ -105,7 +106,7 @@ impl Channel {
             rustix::net::recvmsg(&self.0, &mut [IoSliceMut::new(buffer)], &mut ancillary, flags | RecvFlags::CMSG_CLOEXEC)
         });
         let received = match received {
-            Err(rustix::io::Errno::CONNRESET) => return Err(ReceiveError::Gone),
+            Err(rustix::io::Errno::CONNRESET) => return self.receive_with(buffer, flags),
             received => received.map_err(io::Error::from)?,
         };
         let descriptors: Vec<OwnedFd> = ancillary
@@ -144,5 +145,23 @@ impl Channel {
 impl AsFd for Channel {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::worker::protocol::{FromWorker, ToWorker};
+
+    #[test]
+    fn last_message_arrives_from_a_peer_that_left_input_unread() {
+        let (node, worker) = Channel::pair().unwrap();
+        node.send(&ToWorker::Freeze, &[]).unwrap();
+        worker.send(&FromWorker::Done, &[]).unwrap();
+        drop(worker);
+
+        let mut buffer = Vec::new();
+        assert!(matches!(node.receive::<FromWorker>(&mut buffer), Ok(Received { message: FromWorker::Done, .. })));
+        assert!(matches!(node.receive::<FromWorker>(&mut buffer), Err(ReceiveError::Gone)));
     }
 }
