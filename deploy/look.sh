@@ -35,9 +35,9 @@ is_at_least() {
 }
 
 system="$(uname -s) $(uname -m)"
-[ "$system" = 'Linux x86_64' ] || refuse "farfork runs on x86-64 hosts with Linux 6.7 or newer, and this is $system"
+[ "$system" = 'Linux x86_64' ] || refuse "farfork runs on x86-64 hosts with Linux, and this is $system"
+# The version decides nothing: the demo begins with `farfork doctor`, which tests the kernel's features.
 release=$(uname -r)
-is_at_least "$release" 6 7 || refuse "farfork needs Linux 6.7 or newer, and this is $release: install a newer kernel (Debian 12 has one in bookworm-backports, Ubuntu 22.04 in linux-generic-hwe-22.04)"
 rust=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
 here cargo || refuse "cargo is missing: install Rust $rust or newer with rustup"
 found=$(rustc --version | cut -d ' ' -f 2)
@@ -112,5 +112,6 @@ esac
 processors=$(nproc)
 minutes=$(((seconds / processors + 59) / 60))
 say host "Linux $release, $processors CPUs"
+is_at_least "$release" 6 1 || say '' 'farfork is tested on Linux 6.1 and newer; this kernel may lack features'
 say guests "$runs"
 say 'to do' "$steps: about $minutes minute$([ "$minutes" -eq 1 ] || echo s)"

@@ -120,11 +120,9 @@ fn no_kernel_is_compiled_for_a_demo() {
 #[test]
 fn unsuitable_host_is_refused_with_the_cause() {
     type Spoil = dyn Fn(&Host);
-    let cases: [(&str, &Spoil); 10] = [
+    let cases: [(&str, &Spoil); 7] = [
         ("x86-64", &|host| host.system("Linux", "aarch64", "6.12.1")),
         ("Darwin", &|host| host.system("Darwin", "x86_64", "24.0")),
-        ("Linux 6.7", &|host| host.system("Linux", "x86_64", "6.6.99-generic")),
-        ("Linux 6.7", &|host| host.system("Linux", "x86_64", "5.15.0-101-generic")),
         ("rustup", &|host| host.remove_tool("cargo")),
         ("rustup update", &|host| host.tool("rustc", "echo 'rustc 1.94.1 (0 2026-03-02)'")),
         ("not Debian", &|host| host.remove_tool("apt-get")),
@@ -133,7 +131,6 @@ fn unsuitable_host_is_refused_with_the_cause() {
             host.tool("id", "echo 1000");
             host.remove_tool("cpio");
         }),
-        ("newer", &|host| host.system("Linux", "x86_64", "custom")),
     ];
     for (cause, spoil) in cases {
         let host = Host::new();
@@ -144,8 +141,8 @@ fn unsuitable_host_is_refused_with_the_cause() {
 }
 
 #[test]
-fn newer_versions_are_accepted() {
-    for release in ["6.7.0", "6.10.3-amd64", "7.0.0-rc1", "10.1"] {
+fn other_kernels_and_newer_compilers_are_accepted() {
+    for release in ["5.15.0-101-generic", "custom", "6.1.0-60-amd64", "6.10.3-amd64", "7.0.0-rc1", "10.1"] {
         let host = Host::new();
         host.system("Linux", "x86_64", release);
         host.tool("rustc", "echo 'rustc 2.1.0-nightly (0 2030-01-01)'");

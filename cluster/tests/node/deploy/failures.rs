@@ -24,16 +24,16 @@ fn unsuitable_hosts_are_reported_before_any_change() {
     lab::inside("deploy::failures::unsuitable_hosts_are_reported_before_any_change", |lab| {
         start(lab);
         let listed = inventory(lab, &packages(lab, 1), &HOSTS);
-        // The lab's hosts share one kernel and one clock, so wrap `uname` and `date` to fake an old kernel and a wrong time.
+        // The lab's hosts share one kernel and one clock, so wrap `uname` and `date` to fake another CPU and a wrong time.
         let wrap = |host: &str, program: &str, body: &str| {
             let file = format!("/usr/local/bin/{program}");
             lab.host(host).sh(&format!("cat >{file} <<'END'\n#!/bin/sh\n{body}\nEND\nchmod +x {file}"));
         };
-        wrap("node-1", "uname", r#"[ "$1" = -r ] && echo 6.1.0-13-amd64 || exec /usr/bin/uname "$@""#);
+        wrap("node-1", "uname", r#"[ "$1" = -m ] && echo aarch64 || exec /usr/bin/uname "$@""#);
         wrap("node-2", "date", "echo $(($(/usr/bin/date +%s) - 7200))");
         lab.host("node-3").sh("mkdir -p /var/lib/farfork && mount -t tmpfs -o size=8m tmpfs /var/lib/farfork");
         let refused = play(lab, &listed, "site", &[]);
-        refused.refused("node-1: farfork requires Linux 6.7, but this host runs 6.1.0-13-amd64");
+        refused.refused("node-1: farfork requires x86-64, but this host is aarch64");
         refused.refused("s behind this machine's");
         refused.refused("node-3: 8 MiB are free");
         assert_nothing_installed(lab);

@@ -15,6 +15,6 @@ admits=false
 [ ! -s /etc/farfork/ca-passphrase ] || admits=true # with the passphrase, the node can admit new nodes
 runs=false
 ! systemctl --quiet is-active farfork || runs=true
-printf '{"machine": "%s", "kernel": "%s", "ahead": %s, "free": %s, "packages": "%s", "version": "%s", "own": "%s", "votes": %s, "admits": %s, "runs": %s, "cluster": "%s", "place": %s}\n' \
-    "$(uname -m)" "$(uname -r)" "$(($(date +%s) - CONTROLLER))" "$free" "$packages" "$version" "$own" $sealed $admits $runs \
+printf '{"machine": "%s", "ahead": %s, "free": %s, "packages": "%s", "version": "%s", "own": "%s", "votes": %s, "admits": %s, "runs": %s, "cluster": "%s", "place": %s}\n' \
+    "$(uname -m)" "$(($(date +%s) - CONTROLLER))" "$free" "$packages" "$version" "$own" $sealed $admits $runs \
     "$(sha256sum $data/ca.pem 2>/dev/null | cut -c1-64)" "$(cat $data/cluster.json 2>/dev/null || echo '{}')"

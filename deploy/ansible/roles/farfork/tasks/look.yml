@@ -30,8 +30,6 @@
         otherwise: farfork_flags contains a quote, a backslash or a newline, which the service's environment file does not support
       - holds: "{{ farfork_host.machine == 'x86_64' }}"
         otherwise: farfork requires x86-64, but this host is {{ farfork_host.machine }}
-      - holds: "{{ farfork_host.kernel is version('6.7', '>=') }}"
-        otherwise: "farfork requires Linux 6.7, but this host runs {{ farfork_host.kernel }}: install a newer kernel and reboot"
       - holds: "{{ farfork_host.ahead | int | abs < 60 }}"
         otherwise: >-
           its clock is {{ farfork_host.ahead | int | abs }} s {{ 'ahead of' if farfork_host.ahead | int > 0 else 'behind' }} this machine's,
