@@ -1,9 +1,10 @@
 #!/bin/sh
 # Builds, once, the files that `cargo xtask host` boots: a Debian kernel with its modules, and an initrd that mounts this
-# machine's files under an in-memory overlay. usage: prepare.sh DIRECTORY
+# machine's files under an in-memory overlay. usage: prepare.sh DIRECTORY [KERNEL_SERIES]
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
 to=$1
+series=${2:-}
 export LC_ALL=C DEBIAN_FRONTEND=noninteractive
 
 sudo=
@@ -23,15 +24,20 @@ newest=$(ls -t "$to/initrd" "$here/init" "$here/prepare.sh" 2>/dev/null | head -
 
 rm -rf "$to"
 mkdir -p "$to/packages" "$to/disk/modules"
-# The newest generic kernel. Debian 12 has 6.7 and later in its security and backports suites.
+# The newest generic kernel of the series, or of all.
 newest() {
-    apt-cache search --names-only '^linux-image-[0-9.]+[^ ]*-amd64$' | cut -d ' ' -f 1 |
+    apt-cache search --names-only "^linux-image-${series:-[0-9]+}\\.[^ ]*-amd64\$" | cut -d ' ' -f 1 |
         grep -Ev 'cloud|-rt-|unsigned|dbg' | sort -V | tail -n 1
 }
 # Stale package lists may name packages that no longer exist.
 $sudo apt-get update -qq
+kernel=$(newest)
+if [ -z "$kernel" ]; then
+    echo "error: apt's sources have no Linux $series: add those of a release that has it (6.1: Debian 12)" >&2
+    exit 1
+fi
 cd "$to/packages"
-apt-get download -qq "$(newest)" busybox-static
+apt-get download -qq "$kernel" busybox-static
 for package in *.deb; do dpkg-deb --extract "$package" ../tree; done
 cd "$to"
 rm -r packages
@@ -40,13 +46,11 @@ mv tree/boot/vmlinuz-* kernel
 [ -d tree/lib/modules ] || ln -s usr/lib tree/lib
 depmod --basedir "$to/tree" "$(ls tree/lib/modules)"
 
+# The modules that mount the root, in load order. Which of them are built in depends on the kernel.
 number=10
-for module in netfs 9pnet 9pnet_virtio 9p overlay; do
-    file=$(find tree/lib/modules -name "$module.ko*")
-    case $file in
-    *.xz) xz --decompress --stdout "$file" >"disk/modules/$number-$module.ko" ;;
-    ?*) cp "$file" "disk/modules/$number-$module.ko" ;;
-    esac
+for file in $(modprobe --dirname "$to/tree" --set-version "$(ls tree/lib/modules)" --show-depends --all virtio_pci 9pnet_virtio 9p overlay |
+    awk '$1 == "insmod" && !seen[$2]++ { print $2 }'); do
+    xz --decompress --force --stdout "$file" >"disk/modules/$number.ko"
     number=$((number + 1))
 done
 cp "$(find tree -path '*bin/busybox')" disk/busybox

@@ -14,7 +14,9 @@ use crate::{kvm, nextest};
 
 /// Name prefixes of the tests that depend on the host's kernel and cgroups. By default these run, along with the tests that
 /// need KVM.
-const TESTS: [&str; 4] = [
+const TESTS: [&str; 6] = [
+    "farfork-vm::it holes::child_killed",
+    "farfork-vm::it self_test::",
     "farfork-vm::it workers::",
     "farfork-vm::it escape::cgroup_blocks_attempts",
     "farfork::node linux::stories::real_children_evaluate",
@@ -49,15 +51,15 @@ TTYPath=/dev/ttyS0
 ";
 
 /// Runs the command, or the default tests. Returns whether it succeeded.
-pub(crate) fn run(root: &Path, memory_mib: u32, minutes: u32, command: &[String]) -> Result<bool> {
-    let cache = cache()?;
+pub(crate) fn run(root: &Path, linux: Option<&str>, memory_mib: u32, minutes: u32, command: &[String]) -> Result<bool> {
+    let cache = cache()?.join(linux.map_or_else(|| "host".to_owned(), |series| format!("host-{series}")));
     // The path goes into the kernel command line and a systemd unit, where a space would split it.
     ensure!(
         !cache.display().to_string().contains(' '),
         "{}: the path must not contain spaces; set FARFORK_CACHE",
         cache.display()
     );
-    let prepared = Command::new(root.join("xtask/host/prepare.sh")).arg(&cache).status().context("prepare.sh")?;
+    let prepared = Command::new(root.join("xtask/host/prepare.sh")).arg(&cache).args(linux).status().context("prepare.sh")?;
     ensure!(prepared.success(), "preparing the host failed");
     let text = if command.is_empty() { tests(root)? } else { enter(&std::env::current_dir()?) + &quote_all(command) };
     let path = format!("export PATH={}\n", quote(&std::env::var("PATH").context("PATH")?));
@@ -82,7 +84,7 @@ pub(crate) fn run(root: &Path, memory_mib: u32, minutes: u32, command: &[String]
 fn cache() -> Result<PathBuf> {
     let of = |name: &str| std::env::var_os(name).map(PathBuf::from);
     let user = || of("XDG_CACHE_HOME").or_else(|| Some(of("HOME")?.join(".cache"))).map(|cache| cache.join("farfork"));
-    Ok(of("FARFORK_CACHE").or_else(user).context("neither FARFORK_CACHE nor HOME is set")?.join("host"))
+    of("FARFORK_CACHE").or_else(user).context("neither FARFORK_CACHE nor HOME is set")
 }
 
 /// Boots the host. Returns the command's exit status, or `None` if it did not finish.

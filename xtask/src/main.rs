@@ -61,6 +61,9 @@ enum Task {
     /// Run a command on an emulated host with AMD KVM, a stock kernel, cgroup v2 and systemd; by default, the tests that depend
     /// on these
     Host {
+        /// Series of Debian's kernel, such as 6.1 [default: the newest in apt's sources]
+        #[arg(long, value_name = "SERIES")]
+        linux: Option<String>,
         /// Memory of the host in MiB; files written there use part of it
         #[arg(long, value_name = "MIB", default_value_t = 9000)]
         memory: u32,
@@ -80,7 +83,7 @@ fn main() -> ExitCode {
         Task::Test { suite, lint } => suite::run(suite, lint),
         Task::CpuTime { command } => cpu_time::run(&command),
         Task::Soak { seeds, only } => soak::run(seeds, only.as_deref()),
-        Task::Host { memory, minutes, command } => host::run(&root(), memory, minutes, &command),
+        Task::Host { linux, memory, minutes, command } => host::run(&root(), linux.as_deref(), memory, minutes, &command),
     };
     match outcome {
         Ok(true) => ExitCode::SUCCESS,

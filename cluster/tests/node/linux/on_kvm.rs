@@ -51,6 +51,21 @@ fn a_template_with_the_portable_cpu_moves_from_kvm_to_the_software_cpu() {
     assert_eq!(greet(&node), "0\n42");
 }
 
+#[test]
+fn a_guest_with_two_vcpus_uses_paravirtual_spinlocks_and_the_deadline_timer() {
+    vm::harness::needs_kvm();
+    if vm::Host::open().unwrap().emulates_ring_0() {
+        println!("skipped: where KVM emulates guests' kernels, a hypercall crashes them");
+        return;
+    }
+
+    let node = Node::start_in(tempfile::tempdir().unwrap(), &["--cpu=kvm"]);
+    node.json(&["template", "build", "two", "--memory", "128MiB", "--vcpus", "2"]);
+    let child = ids(&node.json(&["fork", "two"])["children"]).remove(0);
+    let log = sh(&node, &child, "dmesg");
+    assert!(log.contains("PV spinlocks enabled") && log.contains("TSC deadline timer available"), "{log}");
+}
+
 /// An idle child waits for events, not timer ticks, so hundreds of them do not load the host. This test runs alone
 /// (`.config/nextest.toml`).
 #[test]
