@@ -15,7 +15,6 @@ use node::NodeError;
 use node::settings::Record;
 use tokio::time::Instant;
 use types::{MachineId, NodeId};
-use uuid::Uuid;
 
 /// Timeout for committing a pause or resume step to the Raft log, including retries.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -101,11 +100,13 @@ impl PausedImages {
         image: &ImageKey,
         step: PauseStep,
     ) -> Result<(), ClusterError> {
-        let (member, began, once) = (self.local.member()?, Instant::now(), Uuid::now_v7());
+        let member = self.local.member()?;
+        let began = Instant::now();
+        let once = member.consensus.new_key();
         let command = Command::Pause { machine, image: image.clone(), node: member.node(), step };
         let mut is_unknown = false;
         loop {
-            let answer = member.propose(Some(once), command.clone()).await;
+            let answer = member.propose(Some(once.id()), command.clone()).await;
             let Err(ClusterError::Consensus(error)) = &answer else { return answer.map(drop) };
             is_unknown |= matches!(error, ConsensusError::Unknown { .. });
             if !is_unknown && began.elapsed() > COMMIT_TIMEOUT {

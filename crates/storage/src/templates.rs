@@ -28,7 +28,6 @@ use serde::{Deserialize, Serialize};
 use tenants::quotas::Quotas;
 use tokio::time::Instant;
 use types::{Digest, FullName, Name, NodeId};
-use uuid::Uuid;
 
 use crate::bucket::BucketTier;
 use crate::files::{StoredFiles, facts_of};
@@ -451,10 +450,11 @@ impl Templates {
         // Prefer the image metadata that the cluster has already recorded: an image that was loaded from a file may have a
         // different size in memory.
         let facts = member.consensus.stale().images.get(&image.key).map_or(facts, |known| known.facts.clone());
-        let (deadline, once) = (Instant::now() + PUBLISH_TIMEOUT, Uuid::now_v7());
+        let deadline = Instant::now() + PUBLISH_TIMEOUT;
+        let once = member.consensus.new_key();
         let mut unknown = None;
         loop {
-            match member.publish(name, image.key.digest, facts.clone(), once).await {
+            match member.publish(name, image.key.digest, facts.clone(), once.id()).await {
                 Err(error) if is_transient(&error) && Instant::now() < deadline => {
                     tracing::warn!(%name, %error, "cannot publish the template to the cluster yet; retrying");
                     if let ClusterError::Consensus(error @ ConsensusError::Unknown { .. }) = error {
@@ -756,7 +756,7 @@ mod tests {
 
     #[test]
     fn refusal_right_after_a_restart_is_transient() {
-        let node = NodeId::from_uuid(Uuid::nil());
+        let node = NodeId::from_uuid(uuid::Uuid::nil());
         assert!(is_transient(&ClusterError::Refused(Refusal::OldStart { node, given: 1, current: 2 })));
         assert!(!is_transient(&ClusterError::Refused(Refusal::Revoked(node))));
     }

@@ -162,10 +162,11 @@ impl LocalVolumes {
     }
 
     pub(crate) async fn propose(&self, tenant: &Tenant, step: VolumeStep) -> Result<(), ClusterError> {
-        // The cluster keeps an idempotency key for a day. The frequent steps can be repeated, and need none.
+        // The frequent steps can be repeated, and need no idempotency key.
         let is_repeatable = matches!(step, VolumeStep::Commit { .. } | VolumeStep::Copied(_) | VolumeStep::Uses(..));
         let command = Command::Volume { tenant: tenant.clone(), node: self.member.node(), step };
-        let proposed = self.member.propose_with((!is_repeatable).then(Uuid::now_v7), command).await;
+        let once = (!is_repeatable).then(|| self.member.consensus.new_key());
+        let proposed = self.member.propose_with(once.as_ref().map(|key| key.id()), command).await;
         proposed.map(drop).map_err(|error| self.with_node_name(error))
     }
 

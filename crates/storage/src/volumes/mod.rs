@@ -140,7 +140,8 @@ impl Volumes {
         });
         let image = storing.await.map_err(|_| NodeError::Panicked)??;
         let record = VolumeRecord { id: Uuid::now_v7(), token: generate_secret() };
-        self.importer.add_volume(&name, &image, record, Uuid::now_v7()).await
+        let once = self.local.member()?.consensus.new_key();
+        self.importer.add_volume(&name, &image, record, once.id()).await
     }
 
     /// Lists the caller's volumes.
