@@ -40,8 +40,8 @@ pub(crate) enum HistoryError {
     MergeInterrupted,
     #[error("machine {id} was handed over to node {node}, which has failed since")]
     LostInMove { id: MachineId, node: String },
-    #[error("no other node is open and has room for machine {0}")]
-    NoDestination(MachineId),
+    #[error("no other node is open and has room for machine {id}: {why}")]
+    NoDestination { id: MachineId, why: String },
     #[error("machine {id} is gone, and its checkpoint {checkpoint} does not have its labels, limits and network rules")]
     NoTerms { id: MachineId, checkpoint: Uuid },
     #[error("machine {id} may still run on node {node}, which does not respond")]
@@ -67,7 +67,7 @@ impl ServiceError for HistoryError {
             Self::Unfit { .. } | Self::PathInMount { .. } | Self::LinkLoop(_) => ErrorCode::Refused,
             Self::Guest { .. } | Self::DiskFull { .. } | Self::Disconnected => ErrorCode::Guest,
             Self::LostInMove { .. } | Self::MergeInterrupted => ErrorCode::OutcomeUnknown,
-            Self::NoDestination(_) => ErrorCode::NoPlace,
+            Self::NoDestination { .. } => ErrorCode::NoPlace,
             Self::NoTerms { .. } | Self::NotGone { .. } | Self::Contended(_) => ErrorCode::Refused,
             Self::MayStillRun { .. } => ErrorCode::Unreachable,
             Self::MovedAway { .. } => ErrorCode::Busy,
@@ -97,7 +97,7 @@ impl ServiceError for HistoryError {
             Self::LostInMove { .. } => {
                 "if that node comes back without a restart, so does the machine; or else roll it back to a checkpoint"
             }
-            Self::NoDestination(_) => "`farfork node ls` shows their states and memory; or pause the machine",
+            Self::NoDestination { .. } => "make room on another node, uncordon, undrain or add one, or pause the machine",
             Self::NoTerms { .. } => "fork the checkpoint instead, with the settings that it needs: farfork fork CHECKPOINT",
             Self::MayStillRun { .. } => {
                 "start that node, or remove it (farfork node rm) if it has stopped for good; or fork the checkpoint instead"

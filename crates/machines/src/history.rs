@@ -10,6 +10,7 @@ use control::State;
 use control::command::Command;
 use control::state::HistoryStep;
 use control::state::format::WITH_HISTORIES;
+use membership::capacity::RoomRequest;
 use membership::peers::Message;
 use membership::placing::{check_format, name_of};
 use membership::{ClusterError, LocalNode, OperationError};
@@ -50,6 +51,8 @@ pub enum HistoryRequest {
     Restore(MachineId, Uuid),
     /// Copy the volumes that a machine with these settings writes to, before it is stopped for a move.
     CopyVolumes(Box<api::wire::Terms>),
+    /// Wait for room for this machine and keep it, before the machine is stopped for a move. The receiver must read log format 7.
+    ReserveRoom(MachineId, RoomRequest),
 }
 
 impl Message for HistoryRequest {

@@ -2,6 +2,7 @@
 //! builds nor jobs.
 #![forbid(unsafe_code)]
 
+mod arrivals;
 pub mod checkpoints;
 pub mod claims;
 mod error;

@@ -11,16 +11,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::Caller;
 use api::wire::{EventKind, ForkRequest, ForkSource, Moved, RemoteSource, Terms};
+use api::{Caller, ErrorCode};
 use control::State;
 use control::catalog::Catalog;
+use control::place::{Availability, Headroom};
 use control::state::HandoverStage::{Cancelled, Settled, Started, Taken};
-use control::state::{HistoryStep, ImageKey};
+use control::state::format::WITH_KEY_REMOVAL;
+use control::state::{HistoryStep, ImageKey, Resources};
 use futures_util::StreamExt;
 use membership::background::run_to_completion;
+use membership::capacity::{Priority, ROOM_TIMEOUT, RoomRequest};
 use membership::peers::{self, CallError, TRANSFER_TIMEOUT};
-use membership::placing::name_of;
+use membership::placing::{name_of, needs_on};
 use membership::{LocalNode, Membership, OperationError};
 use node::lifecycle::Step;
 use node::published::{Ports, Published};
@@ -36,6 +39,7 @@ use types::{Guard, MachineId, NodeId, Reason};
 use uuid::Uuid;
 
 use crate::POLL_INTERVAL;
+use crate::arrivals::Arrivals;
 use crate::checkpoints::Checkpoints;
 use crate::error::{HistoryError, check_own};
 use crate::fork::{Forks, check_open, spec_of};
@@ -44,7 +48,8 @@ use crate::history::{Arrival, Histories, HistoryRequest, history_in};
 const DRAIN_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of machines that a draining node moves at once, for two cores.
 const DRAIN_CONCURRENCY: usize = 4;
-/// Delay before a draining node tries a machine again. Each attempt may stop it briefly.
+/// Interval between a draining node's attempts to move a machine, each of which may stop it briefly. An attempt waits as long for
+/// room, so the next one follows before tasks can take that room.
 const DRAIN_RETRY_DELAY: Duration = Duration::from_secs(15);
 
 /// Moves machines between nodes.
@@ -54,6 +59,7 @@ pub struct Moves {
     checkpoints: Arc<Checkpoints>,
     volumes: Arc<Volumes>,
     forks: Arc<Forks>,
+    arrivals: Arc<Arrivals>,
     failed_moves: Mutex<BTreeMap<MachineId, String>>,
 }
 
@@ -73,6 +79,7 @@ impl Moves {
             checkpoints: checkpoints.clone(),
             volumes: volumes.clone(),
             forks: forks.clone(),
+            arrivals: Arc::default(),
             failed_moves: Mutex::default(),
         })
     }
@@ -106,25 +113,41 @@ impl Moves {
         id: MachineId,
         copy_deadline: Option<Instant>,
     ) -> Result<Moved, OperationError> {
-        let mut result = Err(HistoryError::NoDestination(id).into());
-        let destinations = self.destinations(&*self.histories.state_with_histories().await?, &self.local.machine(id)?);
+        let state = self.histories.state_with_histories().await?;
+        let (_, timeout) = self.urgency(copy_deadline)?;
+        let deadline = Instant::now() + timeout;
+        let destinations = self.destinations(&state, &self.local.machine(id)?, !timeout.is_zero());
+
+        let mut failure = None;
         for node in destinations {
-            result = self.move_with_volumes(id, node, copy_deadline).await;
-            if result.is_ok() || self.local.machine(id).is_err() {
-                break;
+            let error = match self.move_with_volumes(id, node, copy_deadline).await {
+                Ok(moved) => return Ok(moved),
+                Err(error) => error,
+            };
+            let has_waited = !timeout.is_zero() && error.code() == ErrorCode::NoPlace.as_str() && Instant::now() >= deadline;
+            if has_waited || self.local.machine(id).is_err() {
+                return Err(error);
             }
+            failure = Some(error);
         }
-        result
+
+        match failure {
+            Some(error) => Err(error),
+            None => Err(self.no_destination(&state, &self.local.machine(id)?).into()),
+        }
     }
 
-    /// Returns a few nodes with room for a machine, those that have its volumes or else its template first.
-    fn destinations(&self, state: &State, machine: &Machine) -> Vec<NodeId> {
-        let usage = state.in_use();
-        let bytes = machine.claim_bytes.max(self.local.service().machines().measured_bytes(machine.forked.id));
-        let is_full = |node: &NodeId| {
-            let free = state.free(*node, &usage);
-            free.memory_bytes < bytes || free.cpu_millis == 0
+    /// Returns a few nodes with room for a machine, those that have its volumes or else its template first. If it `may_wait`,
+    /// nodes whose room is held by tasks follow.
+    fn destinations(&self, state: &State, machine: &Machine, may_wait: bool) -> Vec<NodeId> {
+        let headrooms = Headroom::of_nodes(state);
+        let availability = |node: NodeId| headrooms[&node].availability(self.needs(state, machine, node));
+        let is_full = |node: &NodeId| match availability(*node) {
+            Availability::Now => false,
+            Availability::AfterTasks(_) => !(may_wait && state.nodes[node].reads(WITH_KEY_REMOVAL)),
+            Availability::Never => true,
         };
+
         let mut excluded: Vec<NodeId> = state.nodes.keys().copied().filter(is_full).collect();
         excluded.push(self.local.id());
         let digest = machine.history.events.first().and_then(|event| event.source.as_ref()?.parse().ok());
@@ -135,10 +158,69 @@ impl Moves {
         let versions: Vec<_> =
             written.filter_map(|volume| volumes.version(&machine.tenant, volume.fallback.unwrap_or(volume.digest))).collect();
         nodes.sort_by_key(|node| versions.iter().filter(|version| !version.copies.contains(node)).count());
+        nodes.sort_by_key(|node| availability(*node));
         nodes.into_iter().take(CANDIDATES_MAX).collect()
     }
 
-    /// Copies the volumes that a machine writes to while it still runs, and then moves it.
+    /// Returns the resources that a machine would take on another node.
+    fn needs(&self, state: &State, machine: &Machine, node: NodeId) -> Resources {
+        let bytes = machine.claim_bytes.max(self.local.service().machines().measured_bytes(machine.forked.id));
+        needs_on(state, node, bytes, machine.class.vcpu_count())
+    }
+
+    /// Explains what a few of the other nodes lack.
+    fn no_destination(&self, state: &State, machine: &Machine) -> HistoryError {
+        let mut causes = Vec::new();
+        for (id, headroom) in Headroom::of_nodes(state) {
+            let node = &state.nodes[&id];
+            let needs = self.needs(state, machine, id);
+            if id != self.local.id() && node.is_open() && !node.is_stopping() && !needs.fits(headroom.now) {
+                causes.push(format!("{} {}", node.facts.name, headroom.explain(needs)));
+            }
+        }
+        causes.truncate(CANDIDATES_MAX);
+
+        let why = if causes.is_empty() { "none accepts new machines".to_owned() } else { causes.join("; ") };
+        HistoryError::NoDestination { id: machine.forked.id, why }
+    }
+
+    /// Returns the priority with which a machine that leaves this node waits for room, and the time that it may wait.
+    fn urgency(&self, copy_deadline: Option<Instant>) -> Result<(Priority, Duration), OperationError> {
+        let member = self.local.member()?;
+
+        // All machines of a stop share one wait, so that most of its time is left for pausing them.
+        if let Some(began) = member.capacity.closed_since() {
+            let share = copy_deadline.map_or(ROOM_TIMEOUT, |deadline| deadline.saturating_duration_since(began) / 2);
+            return Ok((Priority::Urgent, share.min(ROOM_TIMEOUT).saturating_sub(began.elapsed())));
+        }
+
+        let is_draining = member.consensus.stale().nodes.get(&member.node()).is_some_and(|node| node.is_draining);
+        Ok(if is_draining { (Priority::Urgent, DRAIN_RETRY_DELAY) } else { (Priority::Normal, ROOM_TIMEOUT) })
+    }
+
+    /// Has another node keep room for a machine, if tasks compete for that room.
+    async fn reserve_on(&self, id: MachineId, to: NodeId, copy_deadline: Option<Instant>) -> Result<(), OperationError> {
+        let state = self.local.member()?.consensus.stale();
+        let can_reserve = state.nodes.get(&to).is_some_and(|node| node.is_open() && node.reads(WITH_KEY_REMOVAL));
+        if to == self.local.id() || !can_reserve || !state.has_running_jobs() {
+            return Ok(());
+        }
+
+        // The move itself reports why a machine cannot move.
+        let movable = self.local.machine(id).ok().filter(|machine| check_movable(machine).is_ok());
+        let Some(each) = movable.map(|machine| self.needs(&state, &machine, to)) else { return Ok(()) };
+
+        let (priority, timeout) = self.urgency(copy_deadline)?;
+        let request = HistoryRequest::ReserveRoom(id, RoomRequest { count: 1, each, priority, timeout });
+        self.histories.send_history_request(to, &request).await.map(drop)
+    }
+
+    /// Keeps room for a machine that is about to move to this node.
+    pub(crate) async fn reserve_here(&self, id: MachineId, request: RoomRequest) -> Result<(), OperationError> {
+        self.arrivals.reserve(&self.local, id, request).await
+    }
+
+    /// Copies the volumes that a machine writes to and waits for room while it still runs, and then moves it.
     pub(crate) async fn move_with_volumes(
         self: &Arc<Self>,
         id: MachineId,
@@ -155,6 +237,8 @@ impl Moves {
             let copied = tokio::time::timeout_at(deadline, self.histories.send_history_request(to, &request)).await;
             copied.map_err(|_| HistoryError::Unfit { action: "move", id, why: "its volumes are still being copied" })??;
         }
+
+        self.reserve_on(id, to, copy_deadline).await?;
         self.move_from_here(id, to).await
     }
 
@@ -285,6 +369,7 @@ impl Moves {
     /// Takes a machine from another node, and runs it.
     pub(crate) async fn receive(self: &Arc<Self>, arrival: Arrival) -> Result<(), OperationError> {
         let Arrival { handover, record, source, lifetime, ram_bytes } = arrival;
+        let room = self.arrivals.take(record.id);
         let arriving = self.local.host().run_mutating(move |service| service.admit_arrival(ram_bytes)).await?;
         let id = record.id;
         let guard = self.local.lock_machine(id).await;
@@ -302,7 +387,7 @@ impl Moves {
         let transition = self.local.service().begin_arrival(&guard);
         let starting = async {
             spec.settings.written_volumes = volumes.reopen_written(&record).await?;
-            self.forks.reserve_and_start(spec).await
+            self.forks.start_arrival(spec, room).await
         };
         let image = match starting.await {
             Ok(forked) => forked.image.id,
@@ -352,15 +437,17 @@ impl Moves {
             let ids: Vec<MachineId> = movable.map(|machine| machine.forked.id).filter(|id| !failed.contains_key(id)).collect();
             let this = &self;
             let moves = futures_util::stream::iter(ids).take_while(|_| std::future::ready(is_draining()));
-            let results: Vec<_> = moves
-                .map(|id| async move { (id, this.move_anywhere(id, None).await) })
-                .buffer_unordered(node::cores::scale(DRAIN_CONCURRENCY))
-                .collect()
-                .await;
-            for (id, error) in results.into_iter().filter_map(|(id, result)| Some((id, result.err()?))) {
+            let mut results = moves
+                .map(|id| async move {
+                    let began = Instant::now();
+                    (id, began, this.move_anywhere(id, None).await)
+                })
+                .buffer_unordered(node::cores::scale(DRAIN_CONCURRENCY));
+            while let Some((id, began, result)) = results.next().await {
+                let Err(error) = result else { continue };
                 tracing::warn!(machine = %id, %error, remedy = error.remedy(), "cannot move a machine off a draining node; will retry");
                 self.failed_moves.lock().insert(id, format!("{error}; {}", error.remedy()));
-                failed.insert(id, Instant::now());
+                failed.insert(id, began);
             }
         }
     }

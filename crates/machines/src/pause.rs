@@ -15,11 +15,14 @@ use std::time::Duration;
 use api::wire::{ClusterEvent, Lifecycle, PausedMachine, ResumeRequest};
 use api::{Caller, ErrorCode};
 use catalog::Scope;
+use control::State;
 use control::catalog::{Catalog, NamedImage, names};
+use control::place::{Availability, Headroom};
 use control::state::{ImageKey, Life, PauseStep, Paused};
 use membership::background::run_to_completion;
+use membership::capacity::ROOM_TIMEOUT;
 use membership::peers::{MachineRequest, TRANSFER_TIMEOUT};
-use membership::placing::check_format;
+use membership::placing::{check_format, needs_on};
 use membership::{ClusterError, LocalNode, Membership, OperationError, ServiceError};
 use node::lifecycle::Step;
 use node::registry::Machine;
@@ -168,13 +171,18 @@ impl Pauses {
                 Some(on) => vec![Membership::find(&state, on)?],
                 None => {
                     let others = Catalog::of(&state).nodes_for_machine(id, &copies, None);
-                    holders.iter().copied().chain(others.into_iter().take(CANDIDATES_MAX)).collect()
+                    let mut nodes: Vec<NodeId> = holders.iter().copied().chain(others).collect();
+                    sort_by_room(&state, &found.record, &mut nodes);
+                    nodes
                 }
             };
-            let Some(node) = nodes.into_iter().find(|node| !tried.contains(node)) else {
+            let untried = nodes.into_iter().find(|node| !tried.contains(node));
+            let Some(node) = untried.filter(|_| tried.len() < copies.len() + CANDIDATES_MAX) else {
                 return Err(failure.expect("a node was tried"));
             };
             tried.push(node);
+            let began = tokio::time::Instant::now();
+            let has_waited = || state.has_running_jobs() && began.elapsed() >= ROOM_TIMEOUT;
             let resuming = async {
                 check_open(&state, node)?;
                 if !copies.contains(&node) {
@@ -190,6 +198,8 @@ impl Pauses {
             };
             match resuming.await.map(|mut records| records.pop()) {
                 Ok(Some(record)) => return Ok(Found { record, node: Some(node) }),
+                // A machine that has waited for room in vain does not wait again on each of the other nodes.
+                Err(error) if error.code() == ErrorCode::NoPlace.as_str() && has_waited() => return Err(error),
                 other => failure = failure.or(other.err()).or(Some(NodeError::Panicked.into())),
             }
         }
@@ -531,6 +541,20 @@ pub(crate) fn event(kind: &str, lifecycle: Lifecycle, record: &Record) -> Cluste
         labels,
         ..ClusterEvent::new(kind, Some(&record.tenant))
     }
+}
+
+/// While jobs run, puts the nodes first on which a machine waits least for their tasks.
+fn sort_by_room(state: &State, record: &Record, nodes: &mut [NodeId]) {
+    if !state.has_running_jobs() {
+        return;
+    }
+
+    let headrooms = Headroom::of_nodes(state);
+    let memory_bytes = record.limit_bytes.unwrap_or_else(|| api::rules::expected_dirty(record.memory_bytes));
+    nodes.sort_by_cached_key(|node| {
+        let needs = needs_on(state, *node, memory_bytes, record.vcpus);
+        headrooms.get(node).map_or(Availability::Never, |headroom| headroom.availability(needs))
+    });
 }
 
 #[cfg(test)]

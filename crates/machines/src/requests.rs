@@ -68,6 +68,7 @@ impl HistoryRequests {
                 HistoryRequest::Move(id, to) => this.moves.move_with_volumes(id, to, None).await.map(|_| None),
                 HistoryRequest::Restore(id, checkpoint) => this.rollbacks.restore_here(id, checkpoint).await.map(|()| None),
                 HistoryRequest::CopyVolumes(terms) => this.moves.copy_volumes(&terms).await.map(|()| None),
+                HistoryRequest::ReserveRoom(id, request) => this.moves.reserve_here(id, request).await.map(|()| None),
                 HistoryRequest::Receive(arrival) => this.moves.receive(*arrival).await.map(|()| None),
             }
         })

@@ -113,7 +113,13 @@ impl Restore {
         let name = names::checkpoint(&self.target.tenant, self.target.view.id);
         let image = ImageKey { digest: Membership::template(state, &name)?, tenant: self.target.tenant.clone() };
         let request = replacement_of(&self.record, ForkSource::Template(name.to_string()));
-        let plan = Membership::place((state, &Loads::new()), &image, 1, request.limit_bytes, &labels::of_fork(state, &request));
+        let plan = Membership::place_ahead_of_tasks(
+            (state, &Loads::new()),
+            &image,
+            1,
+            request.limit_bytes,
+            &labels::of_fork(state, &request),
+        );
         plan.on.first().map(|(node, _)| *node)
     }
 }
@@ -216,6 +222,7 @@ impl Rollbacks {
     ) -> Result<Vec<Effect>, OperationError> {
         let id = machine.forked.id;
         if machine.is_live() {
+            self.forks.make_room_for_successor(machine.claim_bytes).await?;
             // The two states never run at the same time.
             self.local.change(guard, Service::stop_vcpus).await?;
         }
@@ -330,6 +337,7 @@ impl Rollbacks {
         }
         // A branch of the child gets the parent's restrictions. Lowering the child's own memory limit could kill it.
         self.checkpoints.keep_branch_state(child).await;
+        self.forks.make_room_for_successor(parent.claim_bytes).await?;
         self.local.change(child_guard, Service::stop_vcpus).await?;
         let request = replacement_of(&parent.record(), ForkSource::Machine(child.to_string()));
         let forked = self.forks.reserve_and_start(spec_of(ForkRequest { is_replacement: true, ..request })?).await?;

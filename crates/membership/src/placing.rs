@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use control::State;
-use control::place::{Loads, Plan, Wanted, needs_of_child, plan_fork};
-use control::state::{ImageKey, Spread};
+use control::place::{Loads, Plan, VCPU_MILLIS, Wanted, needs_of_child, plan_fork, plan_fork_ahead_of_tasks};
+use control::state::{ImageKey, Resources, Spread};
 use tokio::time::Instant;
 use types::{Digest, FullName, Guard, NodeId};
 
@@ -44,10 +44,39 @@ impl Membership {
         limit_bytes: Option<u64>,
         labels: &BTreeMap<String, String>,
     ) -> Plan {
-        let mut each = needs_of_child(state, image);
-        each.memory_bytes = limit_bytes.unwrap_or(each.memory_bytes);
-        plan_fork(state, loads, &Wanted { image, count, each, spread: Spread::Spread, labels, not_on: None })
+        plan_fork(state, loads, &wanted(state, image, count, limit_bytes, labels))
     }
+
+    /// Like [`Self::place`], but also uses the room that tasks hold, for which the machines then wait on their nodes.
+    #[must_use]
+    pub fn place_ahead_of_tasks(
+        (state, loads): (&State, &Loads),
+        image: &ImageKey,
+        count: u64,
+        limit_bytes: Option<u64>,
+        labels: &BTreeMap<String, String>,
+    ) -> Plan {
+        plan_fork_ahead_of_tasks(state, loads, &wanted(state, image, count, limit_bytes, labels))
+    }
+}
+
+fn wanted<'a>(
+    state: &State,
+    image: &'a ImageKey,
+    count: u64,
+    limit_bytes: Option<u64>,
+    labels: &'a BTreeMap<String, String>,
+) -> Wanted<'a> {
+    let mut each = needs_of_child(state, image);
+    each.memory_bytes = limit_bytes.unwrap_or(each.memory_bytes);
+    Wanted { image, count, each, spread: Spread::Spread, labels, not_on: None }
+}
+
+/// Returns the resources that one machine takes on a node. Each node sets the CPU time that a vCPU counts for.
+#[must_use]
+pub fn needs_on(state: &State, node: NodeId, memory_bytes: u64, vcpus: u8) -> Resources {
+    let vcpu_millis = state.nodes.get(&node).and_then(|node| node.facts.labels.get(VCPU_MILLIS)?.parse::<u64>().ok());
+    Resources { memory_bytes, cpu_millis: vcpu_millis.unwrap_or(1).saturating_mul(vcpus.into()), machines: 1 }
 }
 
 /// Returns a node's name for display, or its ID if the node is unknown.

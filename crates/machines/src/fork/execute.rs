@@ -11,6 +11,7 @@ use control::command::Command;
 use control::state::format::WITH_HISTORIES;
 use control::state::{Holder, ImageKey, State};
 use futures_util::future::BoxFuture;
+use membership::capacity::ROOM_TIMEOUT;
 use membership::placing::name_of;
 use membership::{ClusterError, OperationError};
 use node::peers::{HOLDERS_MAX, PeerError};
@@ -191,7 +192,12 @@ impl Forks {
         loop {
             let is_unstarted = |(_, _, result): &Part| result.as_ref().is_err_and(|error| error.is_one_of(&NOT_STARTED));
             let count = results.iter().filter(|part| is_unstarted(part)).map(|(_, count, _)| count).sum();
-            if count == 0 {
+            // Children that have waited for room in vain do not wait again on each of the other nodes.
+            let lacks_room = |(_, _, result): &Part| result.as_ref().is_err_and(|error| error.is_one_of(&[ErrorCode::NoPlace]));
+            let has_waited = began.elapsed() >= ROOM_TIMEOUT
+                && results.iter().any(lacks_room)
+                && self.local.member()?.consensus.stale().has_running_jobs();
+            if count == 0 || has_waited {
                 break;
             }
             failed_nodes.extend(results.iter().filter(|(_, _, result)| result.is_err()).map(|(node, _, _)| *node));

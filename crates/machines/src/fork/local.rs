@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use api::Caller;
 use api::wire::{ForkAnswer, ForkPurpose, ForkRequest, ForkSource, Purpose, RemoteSource};
-use control::state::ImageKey;
+use control::state::{ImageKey, Resources};
 use futures_util::future::BoxFuture;
+use membership::capacity::{Priority, ROOM_TIMEOUT, Room, RoomRequest};
 use membership::{Membership, OperationError};
 use node::engine::{EngineError, ErrorKind};
 use node::service::{ForkFrom, ForkSpec, check_count};
@@ -124,8 +125,45 @@ impl Forks {
         }
     }
 
-    /// Starts children if this node has room. In a cluster, requests more capacity from the leader if the lease is too small.
+    /// Starts children if this node has room. In a cluster, requests more capacity from the leader if the lease is too small, and
+    /// waits if tasks hold that capacity.
     pub(crate) async fn reserve_and_start(&self, spec: ForkSpec) -> Result<ForkAnswer, OperationError> {
+        if spec.settings.is_replacement {
+            return self.start_in_room(spec, &|each| room_for_successor(each.memory_bytes)).await;
+        }
+
+        let count = spec.count;
+        self.start_in_room(spec, &|each| RoomRequest { count, each, priority: Priority::Normal, timeout: ROOM_TIMEOUT }).await
+    }
+
+    /// Starts a machine that moves here, in the room that was kept for it, if any. The machine is stopped, so it does not wait.
+    pub(crate) async fn start_arrival(&self, spec: ForkSpec, room: Option<Room>) -> Result<ForkAnswer, OperationError> {
+        let Some(_room) = room else {
+            let request_for = |each| RoomRequest { count: 1, each, priority: Priority::Normal, timeout: Duration::ZERO };
+            return self.start_in_room(spec, &request_for).await;
+        };
+
+        Ok(self.local.host().run_mutating(move |service| Ok(fork_answer(service, service.fork(&spec)?))).await?)
+    }
+
+    /// Waits until the capacity lease has room for the successor of a machine, so that the machine need not wait while it is
+    /// stopped. `memory_bytes` is the machine's reservation.
+    pub(crate) async fn make_room_for_successor(&self, memory_bytes: u64) -> Result<(), OperationError> {
+        if let Ok(member) = self.local.member()
+            && member.consensus.stale().has_running_jobs()
+        {
+            let taken = || self.local.service().machines().taken();
+            Box::pin(member.reserve_or_request(room_for_successor(memory_bytes), taken)).await?;
+        }
+        Ok(())
+    }
+
+    /// `request_for` returns the request for room, given the resources that each child needs.
+    async fn start_in_room(
+        &self,
+        spec: ForkSpec,
+        request_for: &(dyn Fn(Resources) -> RoomRequest + Sync),
+    ) -> Result<ForkAnswer, OperationError> {
         let (host, spec) = (self.local.host(), Arc::new(spec));
         let _permit = self.quotas.admit_fork(&spec).await?;
         if host.service().needs_image_for_claim(&spec) {
@@ -139,7 +177,7 @@ impl Forks {
                 None => {
                     let shared = Arc::clone(&spec);
                     let each = host.run_read_only(move |service| Ok(service.claim_of(&shared))).await?;
-                    Some(member.reserve_or_request(spec.count, each, || host.service().machines().taken()).await?)
+                    Some(Box::pin(member.reserve_or_request(request_for(each), || host.service().machines().taken())).await?)
                 }
             },
             Err(alone) if spec.settings.is_paused_at_end() => return Err(alone.into()),
@@ -166,6 +204,12 @@ impl Forks {
         });
         forked.await
     }
+}
+
+/// A successor needs no CPU time of its own, because it never runs together with the machine that it replaces.
+fn room_for_successor(memory_bytes: u64) -> RoomRequest {
+    let each = Resources { memory_bytes, cpu_millis: 0, machines: 1 };
+    RoomRequest { count: 1, each, priority: Priority::Urgent, timeout: ROOM_TIMEOUT }
 }
 
 fn ids_of(answer: &ForkAnswer) -> Vec<String> {

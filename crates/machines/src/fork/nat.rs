@@ -9,7 +9,7 @@ use api::{Caller, ErrorCode};
 use control::State;
 use control::place::{Plan, Verdict};
 use control::state::{ImageKey, Life};
-use membership::labels::has_nat;
+use membership::labels::{NAT, has_nat, label};
 use membership::operation_error::is_out_of_capacity;
 use membership::{Membership, OperationError};
 use thiserror::Error;
@@ -66,9 +66,14 @@ impl Forks {
         // If no node that is up has the whole image, leave the request to an ordinary fork, which waits for a loading template
         // and reports a lost one.
         let is_held = state.images.get(image).is_some_and(|image| state.settled_and_up(image).next().is_some());
-        let plan = Membership::place((&state, &*member.loads().await), image, 1, None, &BTreeMap::new());
+        let loads = member.loads().await;
+        let plan = Membership::place((&state, &*loads), image, 1, None, &BTreeMap::new());
         let is_suitable = |node: NodeId| state.nodes.get(&node).is_some_and(has_nat);
-        let nodes = candidates(&plan, is_suitable);
+        let mut nodes = candidates(&plan, is_suitable);
+        if nodes.is_empty() {
+            let waiting = Membership::place_ahead_of_tasks((&state, &*loads), image, 1, None, &BTreeMap::from([label(NAT)]));
+            nodes.extend(waiting.on.iter().map(|(node, _)| *node));
+        }
         // Report "no capacity" only if a node with NAT is full. If those nodes are closed to new machines or cannot run the
         // template, retrying later would not help, so ordinary placement applies.
         let is_full = plan.verdicts.iter().any(|(node, verdict)| is_suitable(*node) && matches!(verdict, Verdict::Full { .. }));

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use api::Caller;
 use api::wire::{ErrorBody, ForkAnswer, ForkRequest};
+use membership::capacity::ROOM_TIMEOUT;
 use membership::forward::{read_whole, send_on};
 use membership::peers::{self, CallError};
 use membership::{ClusterError, Membership, OperationError};
@@ -43,7 +44,8 @@ pub(crate) async fn send_to_member(
 ) -> Result<Result<ForkAnswer, ErrorBody>, ClusterError> {
     // A template's commands may have to stop, and to become ready again on the volumes.
     let restart = Duration::from_secs(if request.terms.volumes.is_empty() { 0 } else { 180 });
-    let timeout = timeout_of(request) + restart + copy_timeout(&member.consensus.stale(), node, request);
+    let wait = if member.consensus.stale().has_running_jobs() { ROOM_TIMEOUT } else { Duration::ZERO };
+    let timeout = timeout_of(request) + wait + restart + copy_timeout(&member.consensus.stale(), node, request);
     match member.call(node, &peers::fork(&labels::encode(request), timeout).by(&caller.0), timeout).await {
         Ok(answer) => check_count(answer, request.count).map(Ok).map_err(|detail| ClusterError::NoAnswer { node, detail }),
         Err(CallError::Remote { error, .. }) => Ok(Err(*error)),

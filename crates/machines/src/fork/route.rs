@@ -107,7 +107,7 @@ pub(crate) struct Placement {
     pub(crate) image: ImageKey,
     /// Nodes that must open the image first, each with the nodes to read it from.
     pub(crate) opens: Vec<(NodeId, Vec<NodeId>)>,
-    /// The request for each node. Never empty.
+    /// The requests for the nodes. Never empty. Children that must wait for tasks have a request of their own.
     pub(crate) parts: Vec<(NodeId, ForkRequest)>,
     /// The failure to report for children that no node has room for.
     pub(crate) unplaced: Option<Failure>,
@@ -222,12 +222,9 @@ fn chosen_holder(state: &State, loads: &Loads, image: &ImageKey, request: &ForkR
     if let Some(version) = super::remote::written_versions(state, request).max_by_key(|version| version.data_bytes) {
         return version.copies.iter().copied().find(|node| is_ready_on(state, image, request, *node));
     }
-    let [(node, _)] = plan(state, loads, image, request).on[..] else { return None };
+    let plan = Membership::place((state, loads), image, 1, request.limit_bytes, &labels::of_fork(state, request));
+    let [(node, _)] = plan.on[..] else { return None };
     is_ready_on(state, image, request, node).then_some(node)
-}
-
-fn plan(state: &State, loads: &Loads, image: &ImageKey, request: &ForkRequest) -> Plan {
-    Membership::place((state, loads), image, request.count, request.limit_bytes, &labels::of_fork(state, request))
 }
 
 /// Splits children again, among the nodes other than `failed`, which have started none. `None` unless all of them fit.
@@ -244,7 +241,8 @@ pub(crate) fn place_elsewhere(
 }
 
 fn place(state: &State, loads: &Loads, image: &ImageKey, request: &ForkRequest) -> Result<Placement, ClusterError> {
-    let plan = plan(state, loads, image, request);
+    let labels = labels::of_fork(state, request);
+    let plan = Membership::place_ahead_of_tasks((state, loads), image, request.count, request.limit_bytes, &labels);
     if plan.on.is_empty() {
         return Err(no_place(state, &plan, request.count));
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use api::wire::{ForkAnswer, ForkRequest, ForkSource};
 use api::{Caller, ErrorCode};
 use membership::operation_error::is_out_of_capacity;
-use membership::{ClusterError, OperationError};
+use membership::{ClusterError, OperationError, REQUEST_TIMEOUT, peers};
 use node::view::us;
 use tokio::time::Instant;
 use types::Tenant;
@@ -15,6 +15,8 @@ use super::Forks;
 const WAIT_MAX: Duration = Duration::from_secs(3600);
 const FIRST_DELAY: Duration = Duration::from_millis(50);
 const DELAY_MAX: Duration = Duration::from_secs(1);
+/// A fork that takes this long while jobs run is assumed to have waited for their tasks.
+const WAITED_MIN: Duration = Duration::from_secs(1);
 
 /// Returns whether the client has disconnected.
 pub type Gone<'a> = &'a (dyn Fn() -> bool + Send + Sync);
@@ -36,11 +38,19 @@ impl Forks {
         let is_repeatable = !matches!(request.from, ForkSource::Machine(_) | ForkSource::Guest(_));
         let (mut whole, mut delay) = (None::<ForkAnswer>, FIRST_DELAY);
         loop {
+            let attempted = Instant::now();
             let attempt = async {
                 self.quotas.check_machine_quota(tenant, request.count).await?;
-                self.execute(caller, &request).await
+                let may_wait = self.local.member().is_ok_and(|member| member.consensus.stale().has_running_jobs());
+                let answer = self.execute(caller, &request).await?;
+                // A program may be why the fork took long, and its work must not be lost.
+                let has_waited = may_wait && request.exec.is_none() && attempted.elapsed() >= WAITED_MIN;
+                if has_waited && gone() {
+                    self.kill_abandoned(&answer).await?;
+                    return Err(OperationError::Invalid("the client has disconnected".to_owned()));
+                }
+                Ok::<_, OperationError>(answer)
             };
-            let attempted = Instant::now();
             let (outcome, lacks_room) = match attempt.await {
                 Ok(mut answer) => {
                     if request.exec.is_some() && !wait.is_zero() {
@@ -73,6 +83,22 @@ impl Forks {
             }
             (whole, delay) = (outcome.ok(), (delay * 2).min(DELAY_MAX));
         }
+    }
+
+    /// Kills children whose client has given up while they waited for tasks to end, since nobody would learn of them.
+    async fn kill_abandoned(&self, answer: &ForkAnswer) -> Result<(), OperationError> {
+        let member = self.local.member()?;
+        for child in &answer.children {
+            let Some(node) = child.node.filter(|node| *node != member.node()) else {
+                self.kill_children(vec![child.id.to_string()], "the client has disconnected").await;
+                continue;
+            };
+            if let Err(error) = member.call(node, &peers::kill_one(child.id), member.timing.stretch(REQUEST_TIMEOUT)).await {
+                let error = OperationError::from(error);
+                tracing::warn!(machine = %child.id, %error, "cannot kill a child whose client has disconnected");
+            }
+        }
+        Ok(())
     }
 }
 

@@ -140,6 +140,26 @@ mod scripted {
     }
 
     #[test]
+    fn requests_go_before_queued_tasks() {
+        assert_passes(Script::Overtaking);
+    }
+
+    #[test]
+    fn a_wait_for_tasks_is_bounded_and_names_the_resource() {
+        assert_passes(Script::GivingUp);
+    }
+
+    #[test]
+    fn drains_and_stops_go_before_queued_tasks() {
+        assert_passes(Script::Evacuation);
+    }
+
+    #[test]
+    fn changes_leave_no_idempotency_keys() {
+        assert_passes(Script::Keys);
+    }
+
+    #[test]
     fn a_name_has_one_machine() {
         assert_passes(Script::Names);
     }

@@ -3,6 +3,8 @@
 //! The network loses nothing here, so every refusal is definite and must have changed nothing.
 
 mod backups;
+pub(crate) mod capacity;
+mod keys;
 mod machines;
 mod recovery;
 
@@ -32,6 +34,10 @@ pub(crate) enum Script {
     Adoption,
     Backup,
     Recovery,
+    Overtaking,
+    GivingUp,
+    Evacuation,
+    Keys,
 }
 
 pub(crate) async fn run(world: Arc<World>, script: Script) -> Outcome {
@@ -52,6 +58,10 @@ pub(crate) async fn run(world: Arc<World>, script: Script) -> Outcome {
             Script::Labels => world.process(host).run(machines::try_internal_labels).await,
             Script::Names => world.process(host).run(machines::contend_for_a_name).await,
             Script::Adoption => world.process(host).run(machines::refuse_adoptions).await,
+            Script::Overtaking => world.process(host).run(capacity::overtake_tasks).await,
+            Script::GivingUp => world.process(host).run(capacity::give_up).await,
+            Script::Evacuation => world.process(0).run(capacity::evacuate).await,
+            Script::Keys => world.process(0).run(keys::change_records).await,
             Script::Backup => world.process(0).run(backups::back_up_and_restore).await,
             Script::Recovery => recovery::lose_the_majority(&world).await,
         }

@@ -1,0 +1,150 @@
+//! Requests in a cluster whose nodes a job keeps full.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::wire::{ForkRequest, ForkSource, Inputs, JobRequest, Work};
+use control::catalog::Kind;
+use control::place::Headroom;
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use super::{SETTLE, expect_refusal, fork, host_of};
+use crate::clients::{Outcome, admin, text};
+use crate::process::Process;
+use crate::world::World;
+
+/// CPU time of each node. A machine and a task both take 1, and a capacity lease gets no margin from less than 8.
+pub(crate) const CPU_MILLIS: u64 = 7;
+
+/// Checks that every kind of request gets the first room that tasks free, although more tasks are waiting.
+pub(super) async fn overtake_tasks(process: Arc<Process>) -> Outcome {
+    let template = process.any_image(Kind::Template)?.to_string();
+    let id = fork(&process, 1, json!({})).await?;
+    let paused = [fork(&process, 2, json!({})).await?, fork(&process, 2, json!({})).await?];
+    process.operate(id, "checkpoint", json!({})).await?;
+    for id in paused {
+        process.operate(id, "pause", json!({})).await?;
+    }
+    submit_job(&process).await?;
+
+    // A replacement takes the CPU time of its predecessor, so no task has to end.
+    until_full(&process).await?;
+    process.operate(id, "rollback", json!({})).await?;
+
+    let from = json!({ "template": template });
+    let cases = [
+        ("/v1/forks".to_owned(), json!({ "from": from, "on": "node-0" })),
+        (format!("/v1/machines/{id}/branch"), json!({})),
+        (format!("/v1/machines/{id}/branch"), json!({ "on": "node-3" })),
+        (format!("/v1/machines/{}/resume", paused[0]), json!({ "on": "node-0" })),
+        (format!("/v1/machines/{id}/move"), json!({ "to": "node-2" })),
+        (format!("/v1/machines/{}/resume", paused[1]), json!({})),
+        ("/v1/forks".to_owned(), json!({ "from": from })),
+        ("/v1/forks".to_owned(), json!({ "from": from, "count": 3 })),
+        (format!("/v1/machines/{id}/move"), json!({})),
+    ];
+    for (path, request) in cases {
+        until_full(&process).await?;
+        let response = after_tasks_end(&process.world, process.post::<Value>(&path, request.clone())).await;
+        let response = response.map_err(|error| format!("{path} with {request}: {error}"))?;
+        if response["failures"].as_array().is_some_and(|failures| !failures.is_empty()) {
+            return Err(format!("{path} with {request}: {response}"));
+        }
+    }
+
+    Ok(())
+}
+
+/// Checks that requests give up if no task ends, and that a fork leaves nothing behind if its client gives up first.
+pub(super) async fn give_up(process: Arc<Process>) -> Outcome {
+    let world = &process.world;
+    let id = fork(&process, 1, json!({})).await?;
+    submit_job(&process).await?;
+    until_full(&process).await?;
+
+    let request = ForkRequest::of(ForkSource::Template(process.any_image(Kind::Template)?.to_string()));
+    let (forked, moved, written) = tokio::join!(
+        process.post::<Value>("/v1/forks", json!(request)),
+        process.operate(id, "move", json!({ "to": "node-2" })),
+        async {
+            // The machine runs while its move waits.
+            sleep(SETTLE).await;
+            super::write(world, id).await
+        },
+    );
+    let cause = "is short of CPU (0 millicores free, 1 needed) until tasks of jobs end";
+    expect_refusal(forked, cause)?;
+    expect_refusal(moved, cause)?;
+    written?;
+
+    let abandoned = async { process.services.forks.fork_until(&admin(), request, &|| true).await.map_err(text) };
+    expect_refusal(after_tasks_end(world, abandoned).await, "disconnected")?;
+    sleep(SETTLE).await;
+
+    let machines: u64 = world.processes().iter().map(|process| process.service.machines().taken().machines).sum();
+    if machines == 1 { Ok(()) } else { Err(format!("{machines} machines run instead of one")) }
+}
+
+/// Checks that a drain and a stop move their machines into the first room that tasks free.
+pub(super) async fn evacuate(process: Arc<Process>) -> Outcome {
+    let world = &process.world;
+    let ids = [fork(&process, 3, json!({})).await?, fork(&process, 3, json!({})).await?];
+    process.post::<Value>("/v1/nodes/node-0/cordon", json!({})).await?;
+    submit_job(&process).await?;
+
+    until_full(&process).await?;
+    process.post::<Value>("/v1/nodes/node-3/drain", json!({})).await?;
+    // The tasks outlast the first attempt.
+    sleep(Duration::from_secs(20)).await;
+    world.agents.end_programs();
+    sleep(SETTLE * 2).await;
+    for id in ids {
+        if host_of(world, id)? == 3 {
+            return Err(format!("the drain has not moved {id}: {:?}", world.process(3).services.moves.drain_failure(id)));
+        }
+    }
+
+    until_full(&process).await?;
+    let host = host_of(world, ids[0])?;
+    let stopping = world.process(host).run(|process| async move {
+        process.services.shutdown.preserve_machines(Duration::from_secs(60)).await;
+        Ok(())
+    });
+    after_tasks_end(world, stopping).await?;
+    if host_of(world, ids[0])? == host { Err("the stop has not moved its machine".to_owned()) } else { Ok(()) }
+}
+
+/// Submits a job that outlasts the script. Its tasks end only when they are told to.
+async fn submit_job(process: &Process) -> Outcome {
+    let template = process.any_image(Kind::Template)?.to_string();
+    let mut request = JobRequest::new(template, Inputs::Count(2000), Work::Exec(vec!["work".to_owned()]));
+    request.cpu_millis = Some(1);
+
+    process.world.agents.hold_programs();
+    process.post::<Value>("/v1/jobs", json!(request)).await.map(drop)
+}
+
+/// Waits until no open node has CPU time left, which may take until a capacity lease expires.
+async fn until_full(process: &Process) -> Outcome {
+    for _ in 0..40 {
+        sleep(SETTLE).await;
+        let state = process.state();
+        if Headroom::of_nodes(&state).iter().all(|(node, room)| room.now.cpu_millis == 0 || !state.nodes[node].is_open()) {
+            return Ok(());
+        }
+    }
+
+    Err(format!("the job does not fill the nodes: {:?}", Headroom::of_nodes(&process.state())))
+}
+
+/// Runs a request, which must wait, and meanwhile ends the running tasks once.
+async fn after_tasks_end<T>(world: &World, request: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+    let mut request = Box::pin(request);
+    if let Ok(outcome) = tokio::time::timeout(SETTLE * 2, &mut request).await {
+        return Err(format!("the request did not wait: {:?}", outcome.map(drop)));
+    }
+
+    world.agents.end_programs();
+    request.await
+}
