@@ -4,10 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::wire::{ForkRequest, ForkSource, Inputs, JobRequest, Work};
+use builds::{Derivation, PreparedBuild};
 use control::catalog::Kind;
 use control::place::Headroom;
 use serde_json::{Value, json};
 use tokio::time::sleep;
+use types::FullName;
 
 use super::{SETTLE, expect_refusal, fork, host_of};
 use crate::clients::{Outcome, admin, text};
@@ -31,6 +33,9 @@ pub(super) async fn overtake_tasks(process: Arc<Process>) -> Outcome {
     // A replacement takes the CPU time of its predecessor, so no task has to end.
     until_full(&process).await?;
     process.operate(id, "rollback", json!({})).await?;
+
+    until_full(&process).await?;
+    after_tasks_end(&process.world, derive(&process)).await.map_err(|error| format!("a build: {error}"))?;
 
     let from = json!({ "template": template });
     let cases = [
@@ -113,6 +118,14 @@ pub(super) async fn evacuate(process: Arc<Process>) -> Outcome {
     });
     after_tasks_end(world, stopping).await?;
     if host_of(world, ids[0])? == host { Err("the stop has not moved its machine".to_owned()) } else { Ok(()) }
+}
+
+/// Builds a template from another one, which takes a machine.
+async fn derive(process: &Process) -> Outcome {
+    let base = process.any_image(Kind::Template)?;
+    let derivation = Derivation { base, warm: Default::default(), network: false, rules: Default::default(), deadline: SETTLE };
+    let build = PreparedBuild::derived(FullName::parse("derived").map_err(text)?, derivation);
+    process.services.builds.build(&admin(), build, None, &drop).await.map(drop).map_err(text)
 }
 
 /// Submits a job that outlasts the script. Its tasks end only when they are told to.
