@@ -6,6 +6,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
+use api::ShortId;
 use api::wire::{BackupAnswer, BackupRequest};
 use bucket::BucketError;
 use control::State;
@@ -30,6 +31,8 @@ use crate::{BackupError, Manifest, Repository, Verifier, objects};
 const ROUNDS_MAX: usize = 8;
 /// Maximum number of times that an object is copied. Damage to an image's head or to a hash page hides the damage behind it.
 const HEALING_ATTEMPTS: usize = 5;
+/// Maximum number of nodes that one message names.
+const LISTED_NODES_MAX: usize = 5;
 
 /// The images and the parts of an object, and a part of it that is lost.
 #[derive(Clone, Default)]
@@ -239,24 +242,25 @@ impl Creation<'_> {
             return error.to_string();
         }
 
-        let names = |nodes: &[NodeId]| nodes.iter().map(|node| name_of(state, *node)).collect::<Vec<_>>().join(" and ");
         let catalog = Catalog::of(state);
         let sources = catalog.repair_sources(key);
         if !sources.is_empty() {
-            return format!("cannot read it from {}: {error}", names(&sources));
+            return format!("cannot read it from {}: {error}", list_nodes(state, &sources));
         }
 
         let holders = catalog.object_with(key).map(|object| object.holders).unwrap_or_default();
         if !holders.is_empty() {
-            return format!("its data is only on {}, which cannot be reached", names(&holders));
+            return format!("its data is only on {}, which cannot be reached", list_nodes(state, &holders));
         }
 
-        // The cluster forgets which templates a lost node had.
-        let down: Vec<NodeId> = state.nodes.iter().filter(|(_, node)| node.life != Life::Up).map(|(id, _)| *id).collect();
-        if down.is_empty() {
-            return format!("no node has its data: {error}");
+        // The cluster forgets what a lost node had.
+        let down = state.nodes.iter().filter(|(_, node)| node.life != Life::Up).map(|(id, _)| *id);
+        let expired = state.pools.workers.iter().map(|(id, _)| *id).filter(|id| is_expired_worker(state, *id));
+        let absent: Vec<NodeId> = expired.chain(down).collect();
+        if absent.is_empty() {
+            return "no node has its data any more; restore it from an earlier backup, or remove it".to_owned();
         }
-        format!("no node that is up has its data, and {} cannot be reached", names(&down))
+        format!("no node that is up has its data, and {} cannot be reached", list_nodes(state, &absent))
     }
 
     /// Copies an image and the volumes that it has mounted, from any node. Returns their digests.
@@ -374,6 +378,23 @@ fn apply_retention(mut pruning: Pruning<'_>, new: &Summary, keep: u32, silent_vo
 
     answer.retention_failed = true;
     answer.warning = Some(format!("no earlier backup was removed, since {reason}"));
+}
+
+fn is_expired_worker(state: &State, id: NodeId) -> bool {
+    !state.nodes.contains_key(&id) && state.pools.workers.get(&id).is_some_and(|worker| worker.has_expired)
+}
+
+/// Names nodes for a message, the last one first. Of an expired worker's name, the cluster knows only the digits at its end.
+fn list_nodes(state: &State, nodes: &[NodeId]) -> String {
+    let name = |id: &NodeId| match is_expired_worker(state, *id) {
+        true => format!("the expired worker {}", ShortId::of(id.as_uuid())),
+        false => name_of(state, *id),
+    };
+    let mut names: Vec<String> = nodes.iter().rev().take(LISTED_NODES_MAX).map(name).collect();
+    if nodes.len() > LISTED_NODES_MAX {
+        names.push(format!("{} more", nodes.len() - LISTED_NODES_MAX));
+    }
+    names.join(" and ")
 }
 
 fn source_of(state: &State, Object { item, record }: &Object) -> Option<Source> {

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{exported, files, json_with, names, refused, volume};
 use crate::cluster::stage::Cluster;
-use crate::support::{Node, is_root};
+use crate::support::{Node, eventually, is_root};
 
 /// Ways in which a pack can be damaged.
 #[derive(Clone, Copy, Debug)]
@@ -92,7 +92,9 @@ fn real_next_backup_heals_every_kind_of_damage() {
 
 #[test]
 fn real_only_complete_and_sound_backups_replace_earlier_ones() {
-    let mut cluster = Cluster::new("counted", 2, 1);
+    let mut cluster = Cluster::unstarted("counted", 2);
+    cluster.node_args.push("--suspect-after=2s".to_owned());
+    cluster.init(0);
     let work = tempfile::tempdir().unwrap();
     let place = work.path().to_str().unwrap();
     let node = cluster.node(0);
@@ -109,15 +111,21 @@ fn real_only_complete_and_sound_backups_replace_earlier_ones() {
     node.json(&["volume", "rm", "data"]);
     assert_eq!(names(&json_with(node, 5, &["restore", place, "--dry-run"])["failed"]), ["data"]);
 
-    // The third lacks a template that only the worker has.
+    // The third lacks a template that only an expired worker has.
     node.json(&["node", "cordon", "node-0"]);
+    let token = node.cli(&["cluster", "pool", "add", "spot", "--expire-after", "1s"]).out;
+    cluster.join_with(1, token.trim());
+    cluster.wait_for_nodes(2, 1);
+    let nodes = cluster.list(0, false).unwrap()["nodes"].take();
+    let worker = names(&nodes).into_iter().find_map(|name| name.strip_prefix("spot-")).unwrap();
     cluster.template(1, "app");
     cluster.crash(1);
-    cluster.wait_for_nodes(1, 1);
     let node = cluster.node(0);
+    eventually("the worker has expired", || node.json(&["cluster", "pool", "ls"])["pools"][0]["workers"] == 0);
+
     let made = json_with(node, 5, &["backup", place, "--keep", "1"]);
     let cause = made["backup"]["missing"][0]["cause"].as_str().unwrap();
-    assert!(cause.contains("node-1") && !cause.contains("corrupt"), "{made}");
+    assert!(cause.contains(worker) && !cause.contains("corrupt"), "{made}");
     assert_eq!(names(&json_with(node, 5, &["restore", place, "--only", "app"])["failed"]), ["app"]);
 
     let pruned = node.json(&["backup", "prune", place, "--keep", "1"]);
