@@ -18,6 +18,9 @@ use super::error::{CliError, CommandError};
 use super::lifetime::{TimeOrNone, time_or_none};
 use super::{nodes, paths, size};
 
+/// Default of `--preserve-timeout`.
+pub(super) const PRESERVE_TIMEOUT: &str = "5m";
+
 /// Run a node: the daemon that runs machines on this host, and serves the other subcommands
 ///
 /// The node logs to standard error, and logs `ready` once it serves requests. SIGTERM and SIGINT stop it: it accepts no more
@@ -109,7 +112,7 @@ pub struct Arguments {
     #[arg(long, env = "FARFORK_ON_STOP", value_enum, value_name = "ACTION", default_value_t = OnStop::Kill, help_heading = "Cluster")]
     on_stop: OnStop,
     /// Time for --on-stop preserve, such as 90s on a spot instance. Machines with a higher number in the label `priority` go first, then the older ones; the rest are killed
-    #[arg(long, env = "FARFORK_PRESERVE_TIMEOUT", value_name = "TIME", default_value = "5m", value_parser = size::duration, help_heading = "Cluster")]
+    #[arg(long, env = "FARFORK_PRESERVE_TIMEOUT", value_name = "TIME", default_value = PRESERVE_TIMEOUT, value_parser = size::duration, help_heading = "Cluster")]
     preserve_timeout: Duration,
     /// Number of processors that the node offers to the cluster, and sizes its limits by [default: all that it may use]
     #[arg(long, env = "FARFORK_CORES", value_name = "N", value_parser = clap::value_parser!(u16).range(1..=4096), help_heading = "Cluster")]

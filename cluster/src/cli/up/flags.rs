@@ -1,10 +1,14 @@
 //! The `farfork node` flags of each node of a local cluster.
 
+use std::time::Duration;
+
 use ::node::nat::Ipv4Net;
 use clap::Args;
 
 use super::guests;
 use super::state::State;
+use crate::cli::node::PRESERVE_TIMEOUT;
+use crate::cli::size;
 
 const GUEST_NETWORK: &str = "--guest-network";
 
@@ -29,6 +33,9 @@ pub(super) fn of_node(state: &State, index: usize, memory_bytes: u64) -> Vec<Str
         Some(format!("--machine-memory={}KiB", (memory_bytes / count as u64) >> 10)),
         network.map(|part| format!("{GUEST_NETWORK}={part}")),
         network.map(|_| "--guest-nat".to_owned()),
+        // `down` reads these from the node's command line.
+        std::env::var("FARFORK_ON_STOP").ok().map(|action| format!("--on-stop={action}")),
+        std::env::var("FARFORK_PRESERVE_TIMEOUT").ok().map(|time| format!("--preserve-timeout={time}")),
     ];
     let is_given = |flag: &String| given.iter().any(|(name, _)| flag.split('=').next() == Some(name));
     flags.extend(defaults.into_iter().flatten().filter(|flag| !is_given(flag)));
@@ -38,6 +45,17 @@ pub(super) fn of_node(state: &State, index: usize, memory_bytes: u64) -> Vec<Str
 /// Returns whether the user's flags name a guest network.
 pub(super) fn has_guest_network(flags: &[String]) -> bool {
     split(flags).iter().any(|(name, _)| *name == GUEST_NETWORK)
+}
+
+/// Returns the time in which a node with this command line saves its machines at a stop. `None` if it kills them.
+pub(super) fn preserve_timeout(command_line: &[String]) -> Option<Duration> {
+    let flags = split(command_line);
+    if !flags.contains(&("--on-stop", Some("preserve"))) {
+        return None;
+    }
+
+    let given = flags.iter().find(|(name, _)| *name == "--preserve-timeout").and_then(|(_, value)| *value);
+    size::duration(given.unwrap_or(PRESERVE_TIMEOUT)).ok()
 }
 
 /// Returns whether a flag belongs to a listening socket, which only one node of a host can have.
@@ -88,6 +106,18 @@ mod tests {
         assert_eq!(flags(given, None, 0), first);
         assert_eq!(flags(given, None, 1), format!("{shared} --machine-memory=1GiB --cpu=soft"));
         assert!(!flags("--monitor 127.0.0.1:9100", None, 1).contains("monitor"));
+    }
+
+    #[test]
+    fn preserve_timeout_is_read_from_the_command_line() {
+        for (line, seconds) in [
+            ("farfork node --preserve-timeout=9s", None),
+            ("farfork node --on-stop=preserve", Some(300)),
+            ("farfork node --on-stop preserve --preserve-timeout 9s", Some(9)),
+        ] {
+            let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
+            assert_eq!(preserve_timeout(&words), seconds.map(Duration::from_secs), "{line}");
+        }
     }
 
     #[test]

@@ -10,6 +10,7 @@
 //! ```
 
 mod context;
+mod down;
 mod error;
 mod flags;
 mod guests;
@@ -30,15 +31,15 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::error::CliError;
 use super::output::{Output, shell_quote, table};
-use super::progress::Progress;
 use super::{INTERRUPTED, paths};
 use ::node::CpuChoice;
 use ::node::cpu::SLOWER;
 use api::wire::Cpu;
+pub use down::DownArguments;
+pub(super) use down::down;
 pub use error::UpError;
 use nodes::Nodes;
 use state::{Directory, State};
-use stop::Stopped;
 
 /// Exit code after SIGTERM: 128 plus the signal number.
 const TERMINATED: u8 = 143;
@@ -85,23 +86,6 @@ pub struct Arguments {
     flags: Vec<String>,
 }
 
-/// Stop the cluster that `farfork up` started
-///
-/// Machines stop with their nodes. Data is kept, including templates. A node that has not exited after 60 s is killed.
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  farfork down
-  farfork down --data /tmp/five --purge     # and remove all of it")]
-pub struct DownArguments {
-    /// Directory with the data of all nodes [default: as for `farfork up`]
-    #[arg(long, value_name = "PATH")]
-    data: Option<PathBuf>,
-    /// Remove all data as well
-    #[arg(long)]
-    purge: bool,
-}
-
 /// Output of `farfork up`.
 #[derive(Serialize)]
 struct Up {
@@ -126,16 +110,6 @@ struct Row {
     data: String,
     log: String,
     pid: Option<i32>,
-}
-
-/// Output of `farfork down`.
-#[derive(Serialize)]
-struct Down {
-    directory: String,
-    stopped: Vec<String>,
-    /// Nodes that did not exit in time and were killed.
-    killed: Vec<String>,
-    is_purged: bool,
 }
 
 pub(super) fn up(arguments: &Arguments, output: Output) -> Result<ExitCode, CliError> {
@@ -189,31 +163,6 @@ fn bring_up(nodes: &mut Nodes<'_>) -> Result<Option<ExitCode>, CliError> {
         eprintln!("could not stop all started nodes ({error}); run `farfork down` to retry");
     }
     outcome
-}
-
-pub(super) fn down(arguments: &DownArguments, output: Output) -> Result<ExitCode, CliError> {
-    let path = arguments.data.clone().map_or_else(paths::local, Ok)?;
-    let mut answer = Down { directory: path.display().to_string(), stopped: Vec::new(), killed: Vec::new(), is_purged: false };
-    if let Some(directory) = Directory::find(&path)?
-        && let Some(mut state) = directory.read()?
-    {
-        let progress = Progress::start(format!("{} nodes: stop", state.nodes.len()));
-        let Stopped { names, killed } = state.stop(&directory, |_| true)?;
-        answer.stopped = names.iter().map(ToString::to_string).collect();
-        answer.killed = killed.iter().map(ToString::to_string).collect();
-        context::remove(directory.path());
-        if arguments.purge {
-            directory.purge(&state)?;
-            answer.is_purged = true;
-        }
-        if let Some(range) = state.guest_network.as_ref().and_then(|range| range.parse().ok()) {
-            ::node::nat::remove_abandoned(range).map_err(|error| UpError::io(&path, std::io::Error::other(error)))?;
-        }
-        drop(progress);
-    }
-    let raw = serde_json::to_vec(&answer).expect("the value serializes to JSON");
-    output.answer(&raw, || answer.to_text())?;
-    Ok(types::ExitCode::Ok.into())
 }
 
 impl Arguments {
@@ -301,24 +250,6 @@ impl Up {
         text.push_str(&format!(
             "\nnow try:\n{export}  farfork fork python --name a\n  farfork exec -it a sh\n  farfork down{data}\n"
         ));
-        text
-    }
-}
-
-impl Down {
-    fn to_text(&self) -> String {
-        let mut text = match self.stopped.as_slice() {
-            [] => format!("nothing was up in {}\n", self.directory),
-            names => format!("stopped {}\n", names.join(", ")),
-        };
-        if !self.killed.is_empty() {
-            text.push_str(&format!("{} did not exit in time and had to be killed\n", self.killed.join(", ")));
-        }
-        match (self.is_purged, self.stopped.is_empty()) {
-            (true, _) => text.push_str(&format!("removed {}\n", self.directory)),
-            (false, false) => text.push_str(&format!("their data stays in {}\n", self.directory)),
-            (false, true) => {}
-        }
         text
     }
 }

@@ -7,11 +7,12 @@ use rustix::process::Signal;
 use types::Name;
 
 use super::error::UpError;
+use super::flags;
 use super::process::{send, wait_for_exit};
 use super::state::{Directory, Node, State};
 
 /// Time that a node gets to exit after SIGTERM. It may need 10 s for requests in flight, 30 s for its guests to flush their
-/// volumes, and 10 s to publish those.
+/// volumes, and 10 s to publish those. The time for `--on-stop preserve` is added to this.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time that a node gets to exit after SIGKILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,6 +36,12 @@ impl Node {
     pub(super) fn runs(&self) -> Result<bool, UpError> {
         Ok(self.handle()?.is_some())
     }
+
+    /// Returns the time in which this running node saves its machines at a stop. `None` if it kills them.
+    pub(super) fn preserve_timeout(&self) -> Option<Duration> {
+        let process = procfs::process::Process::new(self.process.as_ref()?.pid).ok()?;
+        flags::preserve_timeout(&process.cmdline().ok()?)
+    }
 }
 
 impl State {
@@ -49,14 +56,17 @@ impl State {
     pub(super) fn stop(&mut self, directory: &Directory, which: impl Fn(usize) -> bool) -> Result<Stopped, UpError> {
         let mut stopped = Stopped::default();
         let mut ending = Vec::new();
+        let mut preserve_timeout = Duration::ZERO;
         for (_, node) in self.nodes.iter().enumerate().filter(|(index, _)| which(*index)) {
             if let Some(handle) = node.handle()? {
+                preserve_timeout = preserve_timeout.max(node.preserve_timeout().unwrap_or_default());
                 send(&handle, Signal::TERM);
                 stopped.names.push(node.name.clone());
                 ending.push((node, handle));
             }
         }
-        let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
+
+        let deadline = Instant::now() + preserve_timeout + SHUTDOWN_TIMEOUT;
         for (node, handle) in &ending {
             if !wait_for_exit(handle, deadline) {
                 send(handle, Signal::KILL);

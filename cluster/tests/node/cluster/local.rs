@@ -234,6 +234,31 @@ fn cluster_survives_taken_ports_and_the_loss_of_its_first_node() {
 }
 
 #[test]
+fn down_reports_the_machines_that_it_kills_or_loses() {
+    let local = Local::new();
+    local.json(&["up", "--nodes", "1", "--no-namespaces"]);
+    local.request("node-1", &["fork", "--guest", "probe", "-n", "2"]);
+    assert_eq!(local.json(&["down"])["killed_machines"], 2);
+
+    // The first store has no room for a machine.
+    for (store_limit, code, lost) in [("1KiB", 5, 1), ("1GiB", 0, 0)] {
+        let mut up = local.command(&["up"]);
+        up.env("FARFORK_ON_STOP", "preserve").args(["--", "--store-limit", store_limit]);
+        if lost > 0 {
+            up.args(["--preserve-timeout", "1s"]);
+        }
+        let said = CliOutput::of(up.output().unwrap());
+        assert_eq!(said.code, Some(0), "{said:?}");
+        local.request("node-1", &["fork", "--guest", "probe"]);
+
+        let said = local.run(&["down"]);
+        assert_eq!(said.code, Some(code), "{said:?}");
+        let report: Value = serde_json::from_str(&said.out).unwrap();
+        assert!(report["killed_machines"] == 0 && ids(&report["lost_machines"]).len() == lost, "{report}");
+    }
+}
+
+#[test]
 fn long_path_is_the_only_complaint() {
     let directory = tempfile::tempdir().unwrap();
     let mut up = Command::new(PROGRAM);

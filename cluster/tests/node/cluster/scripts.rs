@@ -155,7 +155,7 @@ fn collect_headings(path: &Path, found: &mut BTreeSet<String>) {
 
     let source = fs::read_to_string(path).unwrap();
     let product = source.split("mod tests {").next().unwrap();
-    if !product.replace("printable(", "").contains("table(") && !product.contains("table_of(") {
+    if !product.replace("sort_unstable(", "").contains("table(") && !product.contains("table_of(") {
         return;
     }
 

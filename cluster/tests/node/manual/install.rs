@@ -101,3 +101,14 @@ fn cargo_installs_the_program_from_git() {
     run(cargo.env_remove("CARGO_TARGET_DIR"));
     check_program_alone(&work.path().join("bin/farfork"));
 }
+
+#[test]
+fn contexts_without_a_current_one_are_mentioned() {
+    if is_possible() {
+        let mut session = bare_session();
+        session.put(Path::new(PROGRAM));
+        session.output(r#"printf '[contexts.lab]\nsocket = "lab.sock"\n' >config.toml"#);
+        let (code, printed) = session.run("FARFORK_CONFIG=config.toml ./farfork ls").unwrap();
+        assert!(code != "0" && printed.contains("no context is chosen"), "{printed}");
+    }
+}
