@@ -184,7 +184,11 @@ impl Names {
     fn machines_here(&self, name: &FullName) -> NameUses {
         let named = self.local.service().machines().named(name);
         NameUses {
-            live: named.iter().filter(|machine| machine.is_live()).map(|machine| machine.forked.id).collect(),
+            live: named
+                .iter()
+                .filter(|machine| machine.is_live() || machine.is_leaving())
+                .map(|machine| machine.forked.id)
+                .collect(),
             ended: named.iter().filter_map(|machine| Some((unix_ms(machine.exit.as_ref()?.at), machine.forked.id))).max(),
             is_reserved: false,
         }

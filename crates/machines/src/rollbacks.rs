@@ -24,8 +24,9 @@ use control::catalog::names;
 use control::place::Loads;
 use control::state::HandoverStage::{Cancelled, Settled};
 use control::state::format::WITH_CATALOG;
-use control::state::{Handover, HistoryStep, ImageKey};
+use control::state::{Handover, HistoryStep, ImageKey, Resources};
 use membership::background::run_to_completion;
+use membership::capacity::{Priority, ROOM_TIMEOUT, RoomRequest};
 use membership::peers::{MachineRequest, TRANSFER_TIMEOUT};
 use membership::placing::{check_format, name_of};
 use membership::{ClusterError, LocalNode, Membership, OperationError, labels};
@@ -261,10 +262,13 @@ impl Rollbacks {
         // A move closes the child's connections, so every check comes before it.
         let guard = self.locator.lock_here(id).await?;
         let name = self.admit_adoption(&guard, child, None).await?;
+        let is_remote = node != self.local.id();
+        if is_remote {
+            self.check_room_for_copy(&guard, child).await?;
+        }
 
         // The move locks the child, and machines are locked in the order of their IDs. A parent usually has the lower one.
         let guard = (id < child.id).then_some(guard);
-        let is_remote = node != self.local.id();
         if is_remote {
             self.histories.send_history_request(node, &HistoryRequest::Move(child.id, self.local.id())).await?;
         }
@@ -277,6 +281,21 @@ impl Rollbacks {
             tracing::warn!(machine = %child.id, %error, "cannot move a child back after a failed adoption");
         }
         adopted
+    }
+
+    /// Checks that this node has room for a child and also for its copy, if the child needs one to get the parent's restrictions.
+    async fn check_room_for_copy(&self, guard: &MachineGuard, child: &Record) -> Result<(), OperationError> {
+        let parent = self.local.machine(guard.id())?.record();
+        if has_same_restrictions(&parent, child) {
+            return Ok(());
+        }
+
+        // This is a lower bound: a machine without a limit reserves an amount that depends on its image.
+        let memory_bytes = parent.limit_bytes.unwrap_or(0).saturating_add(child.limit_bytes.unwrap_or(0));
+        let each = Resources { memory_bytes: memory_bytes / 2, cpu_millis: 0, machines: 1 };
+        let request = RoomRequest { count: 2, each, priority: Priority::Normal, timeout: ROOM_TIMEOUT };
+        self.local.member()?.reserve_or_request(request, || self.local.service().machines().taken()).await?;
+        Ok(())
     }
 
     /// Checks that a machine may adopt a child. Reserves its name if that is necessary, unless `reserved` has it already.
@@ -329,7 +348,7 @@ impl Rollbacks {
 
         self.checkpoints.keep_branch_state(id).await;
         let event = history::event(EventKind::Adopt, id, Some(child.to_string()));
-        if restrictions(&parent) == restrictions(&successor) {
+        if has_same_restrictions(&parent.record(), &successor.record()) {
             return Ok(self
                 .local
                 .change(guard, move |service, guard| service.adopt(guard, &parent, &successor, None, event))
@@ -493,10 +512,12 @@ fn no_default_checkpoint(state: &State, id: MachineId) -> HistoryError {
     }
 }
 
-/// Returns the settings of a machine that are fixed at its fork: its network, rules and limits.
-fn restrictions(machine: &Machine) -> impl PartialEq + '_ {
-    let egress = machine.is_connected().then_some(&machine.terms.egress);
-    (egress, machine.limit_bytes, machine.terms.rate_limits)
+/// Compares the settings of two machines that are fixed at a fork: the network, its rules, and the limits.
+fn has_same_restrictions(one: &Record, other: &Record) -> bool {
+    one.is_connected == other.is_connected
+        && (!one.is_connected || one.terms.egress == other.terms.egress)
+        && one.limit_bytes == other.limit_bytes
+        && one.terms.rate_limits == other.terms.rate_limits
 }
 
 /// Resolves an ID or ID suffix among the caller's machines that have a checkpoint.

@@ -29,7 +29,7 @@ use super::engine::{Ended, ImageFacts};
 use super::error::NodeError;
 use super::events::EventLog;
 use super::guest::identity::Readiness;
-use super::lifecycle::{Step, transition};
+use super::lifecycle::{InvalidTransition, Step, transition};
 use super::published::Published;
 pub use accounts::{Metered, Totals, visible_labels};
 use api::ShortId;
@@ -133,6 +133,17 @@ impl Registry {
     /// [`NodeError`] if the machine is unknown, has ended or is already claimed.
     pub fn claim(&self, id: MachineId) -> Result<MachineId, NodeError> {
         self.lock().live(id)?.is_claimed = true;
+        Ok(id)
+    }
+
+    /// Like [`Registry::claim`], for a client's request. Clients take "has ended" for a success, so a machine that is only
+    /// leaving its worker gets another error.
+    pub(crate) fn claim_on_request(&self, id: MachineId) -> Result<MachineId, NodeError> {
+        let mut inner = self.lock();
+        if let Some(machine) = inner.machines.get(&id).filter(|machine| machine.is_leaving()) {
+            return Err(InvalidTransition { state: machine.lifecycle, step: Step::End }.into());
+        }
+        inner.live(id)?.is_claimed = true;
         Ok(id)
     }
 

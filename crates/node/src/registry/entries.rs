@@ -79,6 +79,12 @@ impl Machine {
         self.exit.is_none() && !self.is_claimed
     }
 
+    /// Returns whether the worker is being killed during a pause, move, rollback or adoption, which the machine usually outlives.
+    #[must_use]
+    pub fn is_leaving(&self) -> bool {
+        self.is_claimed && self.lifecycle != Lifecycle::Running
+    }
+
     /// Returns the metadata that a machine keeps across a pause.
     #[must_use]
     pub fn record(&self) -> Record {

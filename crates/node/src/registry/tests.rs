@@ -201,3 +201,14 @@ fn name_is_a_label_only_in_the_json_of_a_record() {
     assert_eq!(record.name, None);
     assert_eq!(serde_json::to_value(record).unwrap(), json);
 }
+
+#[test]
+fn kill_is_not_told_that_a_leaving_machine_has_ended() {
+    for step in [Step::Pause, Step::Move, Step::Replace] {
+        let registry = Registry::default();
+        assert_eq!(registry.started(machine(id(1))), None);
+        registry.advance(&guard(&registry, 1), step).unwrap();
+        registry.claim(id(1)).unwrap();
+        assert!(matches!(registry.claim_on_request(id(1)), Err(NodeError::Transition(_))), "{step:?}");
+    }
+}

@@ -128,7 +128,7 @@ impl Machines {
                 check_count(ids.len() as u64)?;
                 for given in ids {
                     let named = self.registry.machine_id(given, tenant);
-                    match named.and_then(|id| self.registry.claim(id)) {
+                    match named.and_then(|id| self.registry.claim_on_request(id)) {
                         Ok(id) => claimed.push(id),
                         Err(error) => failures.push((given.clone(), error)),
                     }
