@@ -75,6 +75,8 @@ fn real_diffs_show_what_a_branch_has_changed() {
 
     sh(&node, &child, "ln -s /alias/../src/new /src/app && ln -s loop /loop && ln -s scratch /mounted");
     assert_eq!(changes(&node.json(&["diff", &child, "--path", "/alias/text"])), ["changed /src/text"]);
+    let narrowed = node.json(&["diff", &child, "--path", "/alias", "--exclude", "/alias/[a-n]*", "--exclude", "alias/[o-s]*"]);
+    assert_eq!(changes(&narrowed), ["added /alias", "changed /src/text"]);
     let merged = node.json(&["merge", &child, "--into", &parent, "--path", "/alias/app"]);
     assert_eq!(sh(&node, &parent, "test -L /src/app && cat /src/new/m"), "m", "{merged}");
 

@@ -220,8 +220,8 @@ impl Merges {
         let source = workspace.read(&merge.source).await?;
         let target = workspace.read(&merge.target).await?;
         workspace.share_volumes(&source, Some(&target));
-        let paths = workspace.follow_links(&merge.scope.paths, &source).await?;
-        merge.scope = scope(paths, merge.scope.excluded.clone())?;
+        let real = workspace.follow_links(&merge.scope, &source).await?;
+        merge.scope = scope(real.paths, real.excluded)?;
 
         let is_writing = !merge.is_dry_run;
         let stops_source = is_writing && matches!(merge.source.files, Files::Machine(_));
@@ -435,8 +435,8 @@ async fn compare_sides(
 ) -> Result<DiffAnswer, OperationError> {
     let new = workspace.read(new).await?;
     workspace.share_volumes(&new, None);
-    let paths = workspace.follow_links(&requested.paths, &new).await?;
-    let scope = scope(paths, requested.excluded)?;
+    let real = workspace.follow_links(&requested, &new).await?;
+    let scope = scope(real.paths, real.excluded)?;
 
     let old = workspace.open(old).await?;
     let left_out = workspace.left_out(&scope, &old, &new, None).await?;

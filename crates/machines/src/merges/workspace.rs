@@ -82,18 +82,22 @@ impl Workspace {
         self.inspector.discard(vec![reader.place]).await;
     }
 
-    /// Returns the real paths that these lead to on one side. A path that is itself a link is compared as well as its target.
-    pub(crate) async fn follow_links(&self, paths: &[String], side: &Reader) -> Result<Vec<String>, OperationError> {
-        let mut real = Vec::new();
-        if paths.is_empty() {
+    /// Returns a scope with the real paths of one side. A path that is itself a link is compared as well as its target.
+    pub(crate) async fn follow_links(&self, scope: &Scope, side: &Reader) -> Result<Scope, OperationError> {
+        let mut real = Scope { paths: Vec::new(), excluded: scope.excluded.clone() };
+        if scope.paths.is_empty() {
             return Ok(real);
         }
 
         let mut agent = self.connect(side.place).await?;
-        for path in paths {
-            for found in side.survey.resolve(&mut agent, path).await? {
-                if !real.contains(&found) {
-                    real.push(found);
+        for path in &scope.paths {
+            let found = side.survey.resolve(&mut agent, path).await?;
+            if let Some(target) = found.last().filter(|target| *target != path) {
+                real.excluded.extend(scope.excluded.iter().filter_map(|pattern| pattern_behind_link(pattern, path, target)));
+            }
+            for path in found {
+                if !real.paths.contains(&path) {
+                    real.paths.push(path);
                 }
             }
         }
@@ -276,6 +280,13 @@ fn pattern_of(path: &str) -> String {
     path.chars()
         .map(|character| if "*?[]".contains(character) { format!("[{character}]") } else { character.to_string() })
         .collect()
+}
+
+/// If a pattern begins with `path`, or with its last components, returns the pattern for the same files below `target`.
+fn pattern_behind_link(pattern: &str, path: &str, target: &str) -> Option<String> {
+    let mut ends = std::iter::once(path).chain(path.trim_end_matches('/').match_indices('/').map(|(at, _)| &path[at + 1..]));
+    let rest = ends.find_map(|end| Path::new(pattern).strip_prefix(end).ok())?;
+    Some(Path::new(&pattern_of(target)).join(rest).display().to_string())
 }
 
 /// Sends `work` to the worker, and passes bytes between it and the sides until it is done.
