@@ -134,7 +134,7 @@ impl Services {
         let history_requests = HistoryRequests::new(&local, &moves, &rollbacks, &inspector, &merges);
         let builds = Builds::new(&local, &quotas, &files, &templates, &tags, &volumes, &locator, &forks, &machines);
         let jobs = Jobs::new(&local, &quotas, &templates);
-        let saves = Saves::new(&local, &files, &paused, &volumes, &locator, &histories);
+        let saves = Saves::new(&local, &files, &paused, &importer, &volumes, &locator, &histories);
         let shutdown = Shutdown::new(&local, &pauses, &moves, &saves, &checkpoints, {
             let jobs = Arc::clone(&jobs);
             move |state| jobs.runner().is_ok_and(|runner| runner.has_unrecorded_outputs(state))

@@ -24,6 +24,7 @@ use node::settings::Record;
 use node::{MachineGuard, NodeError, ShortId};
 use parking_lot::Mutex;
 use storage::paused::record_of;
+use storage::saved::SavedMachine;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use types::{MachineId, NodeId, Tenant};
@@ -377,7 +378,8 @@ impl Locator {
     pub(crate) async fn forget_ended_here(&self, id: MachineId) -> Option<Record> {
         let guard = self.local.lock_machine(id).await;
         self.local.service().machines().forget_ended(&guard);
-        self.local.service().machines().known(id).as_ref().map(Machine::record)
+        let saved = SavedMachine::find(self.local.store(), id).map(|saved| saved.record);
+        self.local.service().machines().known(id).as_ref().map(Machine::record).or(saved)
     }
 
     /// Explains why no node has a caller's machine, if it was lost with its node.

@@ -34,6 +34,7 @@ use node::{MachineGuard, MachineSettings, NodeError, Service, history};
 use parking_lot::Mutex;
 use storage::paused::CANDIDATES_MAX;
 use storage::volumes::Volumes;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use types::{Guard, MachineId, NodeId, Reason};
 use uuid::Uuid;
@@ -61,6 +62,7 @@ pub struct Moves {
     forks: Arc<Forks>,
     arrivals: Arc<Arrivals>,
     failed_moves: Mutex<BTreeMap<MachineId, String>>,
+    abandoned: Notify,
 }
 
 impl Moves {
@@ -81,6 +83,7 @@ impl Moves {
             forks: forks.clone(),
             arrivals: Arc::default(),
             failed_moves: Mutex::default(),
+            abandoned: Notify::new(),
         })
     }
 
@@ -239,7 +242,19 @@ impl Moves {
         }
 
         self.reserve_on(id, to, copy_deadline).await?;
-        self.move_from_here(id, to).await
+        tokio::select! {
+            biased;
+            () = self.abandoned.notified() => {
+                let message = format!("the node of machine {id} is stopping without a quorum, and has abandoned the move");
+                Err(OperationError::new(ErrorCode::OutcomeUnknown, message, "start the voters and that node again"))
+            }
+            moved = self.move_from_here(id, to) => moved,
+        }
+    }
+
+    /// Makes the moves in progress release their machines, so that a stop can save them. Those that were offered stay stopped.
+    pub(crate) fn abandon_all(&self) {
+        self.abandoned.notify_waiters();
     }
 
     async fn move_from_here(self: &Arc<Self>, id: MachineId, to: NodeId) -> Result<Moved, OperationError> {

@@ -28,6 +28,7 @@ use node::clock::unix_ms;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use storage::paused::record_of;
+use storage::saved::SavedMachine;
 use tokio::time::{Instant, timeout_at};
 use types::{Digest, FullName, MachineId, Name, NodeId, Tenant};
 use uuid::Uuid;
@@ -178,7 +179,14 @@ impl Names {
         let name = FullName { tenant, name };
         // This is read first: a reservation is released only after its machine has started.
         let is_reserved = self.reserved.lock().contains(&name);
-        NameUses { is_reserved, ..self.machines_here(&name) }
+        let mut uses = NameUses { is_reserved, ..self.machines_here(&name) };
+
+        for SavedMachine { record, .. } in SavedMachine::all(self.local.store()) {
+            if record.tenant == name.tenant && record.name.as_ref() == Some(&name.name) {
+                uses.live.insert(record.id);
+            }
+        }
+        uses
     }
 
     fn machines_here(&self, name: &FullName) -> NameUses {

@@ -21,7 +21,7 @@ use membership::{LocalNode, Membership, OperationError};
 use node::lifecycle::Step;
 use node::{MachineGuard, NodeError, Service};
 use storage::files::StoredFiles;
-use storage::import::unused_key;
+use storage::import::{Importer, unused_key};
 use storage::paused::PausedImages;
 use storage::saved::SavedMachine;
 use storage::volumes::{Volumes, recover_writes};
@@ -54,6 +54,7 @@ pub struct Saves {
     local: Arc<LocalNode>,
     files: Arc<StoredFiles>,
     paused: Arc<PausedImages>,
+    importer: Arc<Importer>,
     volumes: Arc<Volumes>,
     locator: Arc<Locator>,
     histories: Arc<Histories>,
@@ -66,6 +67,7 @@ impl Saves {
         local: &Arc<LocalNode>,
         files: &Arc<StoredFiles>,
         paused: &Arc<PausedImages>,
+        importer: &Arc<Importer>,
         volumes: &Arc<Volumes>,
         locator: &Arc<Locator>,
         histories: &Arc<Histories>,
@@ -74,6 +76,7 @@ impl Saves {
             local: local.clone(),
             files: files.clone(),
             paused: paused.clone(),
+            importer: importer.clone(),
             volumes: volumes.clone(),
             locator: locator.clone(),
             histories: histories.clone(),
@@ -269,21 +272,20 @@ impl Saves {
         }
     }
 
-    /// Turns a state that cannot continue under its ID into a template of this node.
+    /// Turns a state that cannot continue under its ID into a template.
     async fn keep_as_template(&self, saved: &SavedMachine) -> Result<(), OperationError> {
         let id = saved.record.id;
         let name = Name::parse(&format!("saved-{:.12}", saved.image.digest.to_string())).map_err(NodeError::from)?;
         let template = FullName { tenant: saved.record.tenant.clone(), name };
-        let node = self.local.member()?.name();
-        let message =
-            format!("it has run elsewhere since node {node} saved it; the saved state is the template {template} there");
 
         let file = saved.file();
-        if self.local.store().entry(&file).is_some() {
-            let renaming = self.local.run_unlimited(move |service| service.images().store().rename(&file, &template));
-            renaming.await?.map_err(NodeError::from)?;
-        }
+        let image = self.local.host().work(move |service| Ok(service.images().store().open_image(&file)?)).await?;
+        self.importer.add_template(&template, &image, None, Uuid::now_v7()).await?;
+        self.files.adopt_stored(&saved.file()).await;
 
+        let node = self.local.member()?.name();
+        let message =
+            format!("it may have run elsewhere since node {node} saved it; the saved state is the template {template}");
         self.report("machine.superseded", saved, message);
         self.remove_note(id).await
     }

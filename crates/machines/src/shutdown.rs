@@ -263,6 +263,7 @@ impl Shutdown {
             return Ok(guard);
         }
 
+        self.moves.abandon_all();
         timeout(LOCK_TIMEOUT, self.local.lock_machine(id)).await.map_err(|_| {
             OperationError::new(ErrorCode::Busy, "another operation on the machine waits for a quorum", "start the voters")
         })

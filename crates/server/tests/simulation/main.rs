@@ -178,6 +178,11 @@ mod scripted {
     fn stores_bring_back_all_writes_after_a_recovery() {
         assert_passes(Script::Recovery);
     }
+
+    #[test]
+    fn a_stop_keeps_its_machine_whenever_the_quorum_fails() {
+        assert_passes(Script::Stops);
+    }
 }
 
 /// Searches for a planted bug. `recorded_seed` has found it before, but a change to the nodes can give a seed another course.

@@ -7,6 +7,7 @@ pub(crate) mod capacity;
 mod keys;
 mod machines;
 mod recovery;
+mod stops;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,6 +35,7 @@ pub(crate) enum Script {
     Adoption,
     Backup,
     Recovery,
+    Stops,
     Overtaking,
     GivingUp,
     Evacuation,
@@ -63,6 +65,7 @@ pub(crate) async fn run(world: Arc<World>, script: Script) -> Outcome {
             Script::Evacuation => world.process(0).run(capacity::evacuate).await,
             Script::Keys => world.process(0).run(keys::change_records).await,
             Script::Backup => world.process(0).run(backups::back_up_and_restore).await,
+            Script::Stops => stops::lose_the_quorum(&world, host).await,
             Script::Recovery => recovery::lose_the_majority(&world).await,
         }
     };

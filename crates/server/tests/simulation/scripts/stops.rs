@@ -1,0 +1,89 @@
+//! A node is cut off from the cluster at some point of a stop. Its machine must continue with all its writes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::wire::Lifecycle;
+use control::Command;
+use tokio::time::sleep;
+use types::MachineId;
+
+use super::{SETTLE, fork, host_of, write, writing_to};
+use crate::clients::{Outcome, text};
+use crate::process::Process;
+use crate::run::{is_healthy, reach};
+use crate::world::World;
+
+const STOP_TIMEOUT: Duration = Duration::from_secs(40);
+/// Time in which the cluster declares a silent node lost.
+const DOWNTIME: Duration = Duration::from_secs(20);
+
+/// The point of a stop at which the network fails.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cut {
+    Before,
+    /// The log has the offer of a move, and the machine is stopped.
+    InMove,
+    /// The machine cannot move, and is being recorded as paused.
+    InPause,
+}
+
+pub(super) async fn lose_the_quorum(world: &Arc<World>, host: usize) -> Outcome {
+    let create = |process: Arc<Process>| async move {
+        let volume = process.create_volume().await?;
+        fork(&process, process.host, writing_to(&volume)).await
+    };
+    let id = world.process(host).run(create).await?;
+
+    // The engine compares the machine's memory and its volume with the last write whenever it continues.
+    for cut in [Cut::Before, Cut::InMove, Cut::InPause] {
+        write(world, id).await?;
+        let host = host_of(world, id)?;
+        world.event("stop", host, format!("{cut:?}"));
+        world.process(host).run(move |process| stop(process, id, cut)).await?;
+        world.process(host).crash();
+        sleep(DOWNTIME).await;
+
+        Process::start(world, host).await;
+        sleep(SETTLE).await;
+        if host_of(world, id) == Ok(host) {
+            return Err(format!("{cut:?}: the machine has resumed without a quorum"));
+        }
+
+        world.hosts.lock()[host].side = false;
+        reach(world, "the machine continues", move |process| async move {
+            is_healthy(&process).await?;
+            host_of(&process.world, id).map(drop)
+        })
+        .await?;
+        sleep(SETTLE).await;
+    }
+    write(world, id).await
+}
+
+async fn stop(process: Arc<Process>, id: MachineId, cut: Cut) -> Outcome {
+    let world = &process.world;
+    if cut == Cut::InPause {
+        for other in world.processes().into_iter().filter(|other| other.host != process.host) {
+            process.member.propose(None, Command::Cordon { node: other.node, is_cordoned: true }).await.map_err(text)?;
+        }
+    }
+
+    let is_due = || match (cut, process.service.machines().known(id)) {
+        (Cut::InMove, Some(machine)) => machine.is_stopped,
+        (Cut::InPause, Some(machine)) => machine.lifecycle == Lifecycle::Pausing,
+        _ => true,
+    };
+    let cutting = async {
+        while !is_due() {
+            sleep(Duration::from_millis(1)).await;
+        }
+        if cut == Cut::InPause {
+            world.pause(100).await;
+        }
+        world.hosts.lock()[process.host].side = true;
+    };
+
+    let ((), lost) = tokio::join!(cutting, process.services.shutdown.preserve_machines(STOP_TIMEOUT));
+    if lost.is_empty() { Ok(()) } else { Err(format!("{cut:?}: the stop has lost {lost:?}")) }
+}
