@@ -3,7 +3,7 @@
 //! | chosen | brings along |
 //! |---|---|
 //! | a build, a snapshot or one of their tags | all names of the image |
-//! | a machine | its checkpoints |
+//! | a machine | its checkpoints, and the volumes that it writes to |
 //! | a paused machine or a checkpoint | the bases of its diffs, the tenant's claims, and the CA that its guest trusts |
 //! | a secret | that CA |
 
@@ -44,6 +44,8 @@ struct Needs {
     images: HashSet<(Tenant, Digest)>,
     /// IDs of checkpoints.
     bases: HashSet<String>,
+    /// Names of volumes.
+    volumes: HashSet<String>,
     authorities: HashSet<Tenant>,
     claims: HashSet<Tenant>,
 }
@@ -80,7 +82,11 @@ impl Filter<'_> {
             // Format 1 does not say whose checkpoint is missing.
             let has_machine = objects.iter().any(|object| object.item.kind == Kind::Paused);
             let may_be_own = |gap: &Gap| has_machine && gap.kind == Kind::Checkpoint && !self.machines.contains_key(&gap.name);
-            gaps.retain(|gap| is_named(gap.kind, &gap.name) || needs.bases.contains(&gap.name) || may_be_own(gap));
+            let is_needed = |gap: &Gap| match gap.kind {
+                Kind::Volume => needs.volumes.contains(&gap.name),
+                _ => needs.bases.contains(&gap.name),
+            };
+            gaps.retain(|gap| is_named(gap.kind, &gap.name) || is_needed(gap) || may_be_own(gap));
         }
 
         let problem = |gap: Gap| BackupProblem { kind: gap.kind.to_string(), name: gap.name, cause: gap.cause };
@@ -144,7 +150,10 @@ impl Needs {
                 return;
             }
             Record::Paused(_, text) => {
-                serde_json::from_str::<MachineRecord>(text.expose()).ok().and_then(|record| record.history)
+                let Ok(record) = serde_json::from_str::<MachineRecord>(text.expose()) else { return };
+                let written = record.written_versions.keys().filter_map(|name| FullName::parse_of(name, tenant).ok());
+                self.volumes.extend(written.map(|name| name.to_string()));
+                record.history
             }
             Record::Checkpoint(_, checkpoint) => serde_json::from_str(checkpoint.history.expose()).ok().flatten(),
             _ => return,
@@ -161,6 +170,7 @@ impl Needs {
         match record {
             Record::Tag(_) => has_image,
             Record::Template(name) => has_image && catalog::Kind::of(name).is_generated(),
+            Record::Volume(..) => self.volumes.contains(&item.name),
             Record::Checkpoint(..) => self.bases.contains(&item.name),
             Record::SecretsAuthority { .. } => self.authorities.contains(tenant),
             Record::Claims(_) => self.claims.contains(tenant),
@@ -206,6 +216,28 @@ mod tests {
 
     use super::*;
     use crate::manifest::Machine;
+
+    #[test]
+    fn paused_writer_brings_its_volume_along() {
+        let id = MachineId::from_uuid(Uuid::from_u128(0xaaaa));
+        let record = serde_json::json!({
+            "id": id, "tenant": "default", "terms": {}, "secret": "", "created_unix_ms": 0, "memory_bytes": 0, "vcpus": 1,
+            "is_connected": false, "written_versions": { "data": Digest::of(b"version") },
+        });
+        let object = |kind, name: String, record| Object {
+            item: Item { kind, tenant: Some(Tenant::default()), name, images: Vec::new(), parts: Vec::new() },
+            record,
+        };
+        let volume = |name: &str| {
+            let record = VolumeRecord { id: Uuid::nil(), token: generate_secret() };
+            object(Kind::Volume, name.to_owned(), Record::Volume(FullName::parse(name).unwrap().name, record))
+        };
+        let machine = object(Kind::Paused, id.to_string(), Record::Paused(id, record.to_string().into()));
+        let objects = vec![volume("other"), volume("data"), machine];
+
+        let filter = Filter { tenant: None, only: &[id.to_string()], machines: &Machines::new() };
+        assert_eq!(filter.select(objects.clone(), Vec::new()).unwrap().objects, objects[1..]);
+    }
 
     #[test]
     fn every_way_to_choose_an_object_names_its_gaps() {
