@@ -260,8 +260,9 @@ impl Saves {
 
         match handover.stage {
             HandoverStage::Offered => {
-                // A destination that has restarted cannot take the offer any more.
-                if state.has_destination(handover) {
+                // A destination that has restarted cannot take the offer any more. Under a new ID this node cannot cancel it,
+                // but the memory that the destination would need has ended with the old one.
+                if state.has_destination(handover) && saved.node == self.local.id() {
                     self.histories.commit_history(HistoryStep::Advance(*handover_id, HandoverStage::Cancelled)).await?;
                 }
                 Ok(Some(HandoverStage::Cancelled))

@@ -205,6 +205,9 @@ async fn fault(world: Arc<World>, host: usize) {
         }
         8 if !is_voter && may_destroy => {
             world.event("destruction", host, "");
+            for saved in storage::saved::SavedMachine::all(&world.process(host).engine.store) {
+                world.update(saved.record.id, |machine| machine.may_be_lost = true);
+            }
             crash();
             let files = world.hosts.lock()[host].files();
             world.hosts.lock()[host].is_destroyed = true;
