@@ -11,6 +11,7 @@ use control::{Command, State};
 use futures_util::future::join_all;
 use membership::Membership;
 use node::registry::Machine;
+use storage::saved::SavedMachine;
 use store::{Limits, Store};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
@@ -205,7 +206,7 @@ async fn fault(world: Arc<World>, host: usize) {
         }
         8 if !is_voter && may_destroy => {
             world.event("destruction", host, "");
-            for saved in storage::saved::SavedMachine::all(&world.process(host).engine.store) {
+            for saved in SavedMachine::all(&world.process(host).engine.store) {
                 world.update(saved.record.id, |machine| machine.may_be_lost = true);
             }
             crash();
@@ -220,6 +221,10 @@ async fn fault(world: Arc<World>, host: usize) {
             world.event("stop", host, "");
             let preserve = |process: Arc<Process>| async move {
                 process.services.shutdown.preserve_machines(Duration::from_secs(20)).await;
+                // The destination of an abandoned move may take the machine, and then fail.
+                for saved in SavedMachine::all(&process.engine.store) {
+                    process.world.update(saved.record.id, |machine| machine.may_be_lost |= saved.was_moving);
+                }
                 Ok(())
             };
             world.process(host).run(preserve).await.unwrap_or_default();
