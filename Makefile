@@ -70,7 +70,7 @@ demo: ## start three nodes, build a Python template on one, run 300 tasks across
 # The parts of `guest` and `build` that the demo needs. MAKEFLAGS is unset so that their make and cargo are not limited to two
 # jobs.
 demo-guest:
-	@env -u MAKEFLAGS ./deploy/guest/build.sh $$(./deploy/look.sh kernel) agent python >/dev/null
+	@env -u MAKEFLAGS ./deploy/guest/build.sh $$(./deploy/look.sh kernel) agent base python >/dev/null
 
 demo-program:
 	@env -u MAKEFLAGS $(PROGRESS) "compiling farfork" cargo build --profile quick --package farfork
@@ -256,6 +256,11 @@ soak: setup setup-deploy setup-sdks guest sandboxes wheel ## run all tests, incl
 	FARFORK_TEST_WHEELS="$(CURDIR)/target/wheel" cargo xtask soak --seeds $(SEEDS) $(SOAK_ARGS)
 	@if [ -d /sys/fs/cgroup/memory ] && [ "$$(id -u)" -eq 0 ]; then $(MAKE) --no-print-directory test-kubernetes; else echo "SKIPPED Kubernetes: it needs root and cgroup v1"; fi
 	cargo xtask host
+	cargo xtask host --linux 6.1
+	for cpu in soft kvm; do \
+		cargo xtask host --linux 6.1 --minutes 120 -- xtask/host/first-steps.sh "$${CARGO_TARGET_DIR:-target}/debug/farfork" \
+			"$${FARFORK_CACHE:-$${XDG_CACHE_HOME:-$$HOME/.cache}/farfork}/guest/current" $$cpu 12 || exit; \
+	done
 	cargo build --quiet --package farfork --package farfork-bench --features farfork/bench
 	cargo xtask host -- "$${CARGO_TARGET_DIR:-target}/debug/bench" kvm --cpu kvm --quick --budgets
 	@if [ -n "$(TERMINAL_BENCH)" ]; then $(MAKE) --no-print-directory terminal-bench; else echo "SKIPPED Terminal-Bench: TERMINAL_BENCH is not set"; fi
