@@ -23,6 +23,7 @@ use types::{Digest, FullName, NodeId, Tenant};
 use uuid::Uuid;
 
 use crate::context::{Cancellation, Services, now_unix_ms};
+use crate::lock::Lock;
 use crate::manifest::{self, Kind, Machines, Object, Record, Summary};
 use crate::prune::Pruning;
 use crate::{BackupError, Manifest, Repository, Verifier, objects};
@@ -88,15 +89,41 @@ struct Unpublished {
 
 impl Creation<'_> {
     pub(crate) fn run(&self, request: &BackupRequest, passphrase: &Passphrase) -> Result<BackupAnswer, OperationError> {
-        let authority = self.member.authority().ok_or(membership::ClusterError::Sealed)?;
         let repository = Repository::create(&request.to.url, &request.to.variables)?;
         let lock = repository.lock(&self.member.node().to_string())?;
+        let outcome = self.attempt(&repository, &lock, request.keep, passphrase);
+        let Some(keep) = request.keep.filter(|_| outcome.as_ref().is_err_and(is_full)) else { return outcome };
+
+        // The second attempt may fail too, so `keep` of the earlier backups stay until it has succeeded.
+        let earlier = repository.by_cluster()?.remove(&self.member.cluster_digest()).unwrap_or_default();
+        let mut pruning = Pruning::new(&repository, &lock, Verifier::new(&repository));
+        let expired = pruning.expired(&earlier, keep)?;
+        let pruned = pruning.finish(&expired);
+        tracing::info!(removed = ?pruned.removed, failure = ?pruned.failure, "pruned the full destination of a backup");
+
+        let mut answer = match self.attempt(&repository, &lock, request.keep, passphrase) {
+            Err(error) if is_full(&error) => return Err(BackupError::StillFull { removed: pruned.removed.len() }.into()),
+            outcome => outcome?,
+        };
+        answer.removed = [pruned.removed, answer.removed].concat();
+        answer.freed_bytes += pruned.freed_bytes;
+        Ok(answer)
+    }
+
+    fn attempt(
+        &self,
+        repository: &Repository,
+        lock: &Lock,
+        keep: Option<u32>,
+        passphrase: &Passphrase,
+    ) -> Result<BackupAnswer, OperationError> {
+        let authority = self.member.authority().ok_or(membership::ClusterError::Sealed)?;
         for tenant in repository.bucket.list_tenants().map_err(BackupError::from)? {
             repository.bucket.check_marked_packs(&tenant).map_err(BackupError::from)?;
         }
 
-        let verifier = request.keep.map(|_| Verifier::new(&repository));
-        let mut progress = Progress { repository: &repository, verifier, copied: HashMap::new(), written_bytes: 0 };
+        let verifier = keep.map(|_| Verifier::new(repository));
+        let mut progress = Progress { repository, verifier, copied: HashMap::new(), written_bytes: 0 };
         let copied = self.copy_all(&mut progress);
         repository.remember_damage();
         let Contents { created_unix_ms, objects, missing, mut machines, silent_voters } = copied?;
@@ -104,10 +131,10 @@ impl Creation<'_> {
 
         let (items, records) = objects.into_iter().map(|Object { item, record }| (item, record)).unzip();
         let cluster = self.member.cluster_digest();
-        let summary = Summary { id: Uuid::now_v7(), created_unix_ms, cluster, items, missing, machines };
+        let summary = Summary { id: Uuid::now_v7(), created_unix_ms, cluster, items, missing, machines, silent_voters };
         let authority = (authority.root_pem().to_owned(), authority.key_pem().to_string().into());
         let manifest = Manifest::seal(summary, records, authority, passphrase)?;
-        let written_bytes = progress.written_bytes + repository.commit(&lock, &manifest)?;
+        let written_bytes = progress.written_bytes + repository.commit(lock, &manifest)?;
         tracing::info!(id = %manifest.summary.id, to = repository.url(), written_bytes, "backed up the cluster");
 
         let mut answer = BackupAnswer {
@@ -119,8 +146,12 @@ impl Creation<'_> {
             warning: None,
             retention_failed: false,
         };
-        if let Some((keep, verifier)) = request.keep.zip(progress.verifier) {
-            apply_retention(Pruning::new(&repository, &lock, verifier), &manifest.summary, keep, &silent_voters, &mut answer);
+        if let Some((keep, verifier)) = keep.zip(progress.verifier) {
+            let pruning = Pruning::new(repository, lock, verifier);
+            if let Err(error) = apply_retention(repository, pruning, &manifest.summary, keep, &mut answer) {
+                answer.retention_failed = true;
+                answer.warning = Some(format!("cannot verify the earlier backups, so they stay: {}", error.with_remedy()));
+            }
         }
         Ok(answer)
     }
@@ -356,28 +387,40 @@ impl Creation<'_> {
 }
 
 /// Removes the backups that a new one makes obsolete, and adds the outcome to its answer.
-fn apply_retention(mut pruning: Pruning<'_>, new: &Summary, keep: u32, silent_voters: &[String], answer: &mut BackupAnswer) {
-    let expired = match new.missing.is_empty() {
-        true => pruning.expired_by(new, keep).map_err(|error| format!("they cannot be verified: {}", error.with_remedy())),
-        false => Err("it may have what this one lacks".to_owned()),
-    };
-    let reason = match expired {
-        Ok(expired) if expired.is_empty() || silent_voters.is_empty() => {
-            let pruned = pruning.finish(&expired);
-            answer.removed = pruned.removed;
-            answer.uncounted = pruned.uncounted;
-            answer.freed_bytes = pruned.freed_bytes;
-            answer.retention_failed = pruned.failure.is_some() && !expired.is_empty();
-            answer.warning =
-                pruned.failure.map(|error| format!("cannot free the data of earlier backups: {}", error.with_remedy()));
-            return;
-        }
-        Ok(_) => format!("{} did not respond and may have more templates", silent_voters.join(" and ")),
-        Err(reason) => reason,
-    };
+fn apply_retention(
+    repository: &Repository,
+    mut pruning: Pruning<'_>,
+    new: &Summary,
+    keep: u32,
+    answer: &mut BackupAnswer,
+) -> Result<(), BackupError> {
+    let mut backups = repository.by_cluster()?.remove(&new.cluster).unwrap_or_default();
+    // It is the newest even if a clock was ahead during an earlier backup.
+    backups.retain(|id| *id != new.id);
+    backups.push(new.id);
 
-    answer.retention_failed = true;
-    answer.warning = Some(format!("no earlier backup was removed, since {reason}"));
+    if !new.missing.is_empty() || !new.silent_voters.is_empty() {
+        let reason = match new.missing.is_empty() {
+            true => format!("{} did not respond and may have more templates", new.silent_voters.join(" and ")),
+            false => "it is incomplete".to_owned(),
+        };
+        answer.retention_failed = backups.len() > keep as usize;
+        answer.warning = Some(format!("this backup replaces no earlier one, since {reason}"));
+        return Ok(());
+    }
+
+    let expired = pruning.expired(&backups, keep)?;
+    let pruned = pruning.finish(&expired);
+    answer.removed = pruned.removed;
+    answer.uncounted = pruned.uncounted;
+    answer.freed_bytes = pruned.freed_bytes;
+    answer.retention_failed = pruned.failure.is_some() && !expired.is_empty();
+    answer.warning = pruned.failure.map(|error| format!("cannot free the data of earlier backups: {}", error.with_remedy()));
+    Ok(())
+}
+
+fn is_full(error: &OperationError) -> bool {
+    matches!(error.downcast_ref(), Some(BackupError::Bucket(BucketError::Full { .. })))
 }
 
 fn is_expired_worker(state: &State, id: NodeId) -> bool {

@@ -41,6 +41,8 @@ pub enum BackupError {
     UnknownNeeds { id: Uuid, cause: String },
     #[error("the backups belong to the user with ID {uid}, who may be unable to use the files that this command would write")]
     OtherOwner { uid: u32 },
+    #[error("the destination has no space left for this backup, even after pruning (earlier backups removed: {removed})")]
+    StillFull { removed: usize },
     #[error(transparent)]
     Seal(#[from] SealError),
     #[error(transparent)]
@@ -63,7 +65,7 @@ impl ServiceError for BackupError {
             Self::Locked(_) => ErrorCode::Busy,
             Self::LockLost | Self::Bucket(BucketError::Unavailable { .. }) => ErrorCode::Unreachable,
             Self::Bucket(BucketError::Url(_) | BucketError::Settings(_)) => ErrorCode::BadRequest,
-            Self::Bucket(_) | Self::TooLarge(_) => ErrorCode::Store,
+            Self::Bucket(_) | Self::TooLarge(_) | Self::StillFull { .. } => ErrorCode::Store,
             _ => ErrorCode::BadRequest,
         }
     }
@@ -92,6 +94,7 @@ impl ServiceError for BackupError {
             Self::Bucket(BucketError::Full { .. }) => {
                 "make room on that disk; `farfork backup prune DEST` frees unused data, and with --keep N also older backups"
             }
+            Self::StillFull { .. } => "make room on that disk, or keep fewer backups: it must hold one more than --keep",
             Self::Seal(_) => "give --passphrase-file",
             Self::Bucket(BucketError::Settings(_)) => "correct the AWS_* variables",
             Self::Bucket(error) => error.remedy(),

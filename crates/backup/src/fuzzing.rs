@@ -57,8 +57,15 @@ pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
         parts: vec![vec![digest]],
     };
     let missing = vec![(Kind::Volume, "data".to_owned(), "lost".to_owned())];
-    let summary =
-        manifest::Summary { id, created_unix_ms: 1, cluster: digest, items: vec![item], missing, machines: Machines::new() };
+    let summary = manifest::Summary {
+        id,
+        created_unix_ms: 1,
+        cluster: digest,
+        items: vec![item],
+        missing,
+        machines: Machines::new(),
+        silent_voters: Vec::new(),
+    };
     // The fields of `Sealed`: rounds, salt, nonce and ciphertext.
     let body = manifest::encode(&(summary, 600_000_u32, [1_u8; 16], [2_u8; 12], vec![3_u8; 20]));
     let record = manifest::encode(&Record::Paused(types::MachineId::from_uuid(id), r#"{"history":null}"#.to_owned().into()));

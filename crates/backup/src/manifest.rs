@@ -1,13 +1,13 @@
 //! The manifest of a backup:
 //!
 //! ```text
-//! "ffbackup"   format (u32, little-endian)   digest of the rest (32 bytes)   summary   sealed records   machines
+//! "ffbackup"   format (u32, little-endian)   digest of the rest (32 bytes)   summary   sealed records   machines   silent voters
 //! ```
 //!
 //! All parts are encoded with postcard, like the Raft log whose types they contain. Listing, verifying and pruning need only the
 //! summary. The records have its digest, so a restore notices a summary that was replaced.
 //!
-//! Format 2 has added the machines. A backup without any is written in format 1, which earlier releases can read.
+//! Format 2 has added the last two. A backup without them is written in format 1, which earlier releases can read.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -48,6 +48,9 @@ pub(crate) struct Summary {
     /// Encoded at the end of the manifest.
     #[serde(skip)]
     pub(crate) machines: Machines,
+    /// Voters that did not list their templates, and may have some that the backup lacks. Encoded after the machines.
+    #[serde(skip)]
+    pub(crate) silent_voters: Vec<String>,
 }
 
 /// The machine of each paused machine and checkpoint, including missing ones, by [`Item::name`].
@@ -180,11 +183,9 @@ impl Manifest {
     }
 
     pub(crate) fn encode(&self) -> Result<Vec<u8>, BackupError> {
-        let machines = &self.summary.machines;
-        let bytes = if machines.is_empty() {
-            frame(FIRST_FORMAT, &encode(self))
-        } else {
-            frame(WITH_MACHINES, &encode(&(self, machines)))
+        let bytes = match self.summary.additions() {
+            None => frame(FIRST_FORMAT, &encode(self)),
+            Some(additions) => frame(WITH_MACHINES, &encode(&(self, additions))),
         };
         if bytes.len() > LEN_MAX { Err(BackupError::TooLarge(LEN_MAX >> 20)) } else { Ok(bytes) }
     }
@@ -203,8 +204,9 @@ impl Manifest {
 
         let manifest = match format {
             FIRST_FORMAT => decode::<Self>(body),
-            _ => decode::<(Self, Machines)>(body)
-                .map(|(Self { summary, sealed }, machines)| Self { summary: Summary { machines, ..summary }, sealed }),
+            _ => decode::<(Self, Machines, Vec<String>)>(body).map(|(Self { summary, sealed }, machines, silent_voters)| {
+                Self { summary: Summary { machines, silent_voters, ..summary }, sealed }
+            }),
         };
         let manifest = manifest.filter(|manifest| manifest.summary.id == id);
         manifest.ok_or(damaged("its manifest is invalid, or belongs to another backup"))
@@ -313,7 +315,16 @@ impl Manifest {
 
 impl Summary {
     fn digest(&self) -> Digest {
-        Digest::of(&if self.machines.is_empty() { encode(self) } else { encode(&(self, &self.machines)) })
+        match self.additions() {
+            None => Digest::of(&encode(self)),
+            Some(additions) => Digest::of(&encode(&(self, additions))),
+        }
+    }
+
+    /// Returns the fields that format 1 lacks, unless they are empty.
+    fn additions(&self) -> Option<(&Machines, &[String])> {
+        let is_empty = self.machines.is_empty() && self.silent_voters.is_empty();
+        (!is_empty).then_some((&self.machines, self.silent_voters.as_slice()))
     }
 }
 

@@ -1,6 +1,6 @@
 //! Removes backups, and frees their data (decision 87). All functions block.
 //!
-//! A backup is *good* if it lacks nothing, and all of its data has just been read. Only good backups justify a removal.
+//! A backup is *good* if it lacks nothing, all voters took part in it, and all of its data has just been read. Only good backups justify a removal.
 //! Manifests are deleted before their data, so an interruption leaves only garbage.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -13,7 +13,6 @@ use types::{Digest, Tenant};
 use uuid::Uuid;
 
 use crate::lock::Lock;
-use crate::manifest::Summary;
 use crate::{BackupError, Repository, Stored, Verifier};
 
 /// Result of removing backups.
@@ -84,15 +83,6 @@ impl<'a> Pruning<'a> {
         Self { repository, lock, verifier, pruned: Pruned::default() }
     }
 
-    /// Returns the backups that a new one makes obsolete.
-    pub(crate) fn expired_by(&mut self, new: &Summary, keep: u32) -> Result<Vec<Uuid>, BackupError> {
-        let mut backups = self.repository.by_cluster()?.remove(&new.cluster).unwrap_or_default();
-        // It is the newest even if a clock was ahead during an earlier backup.
-        backups.retain(|id| *id != new.id);
-        backups.push(new.id);
-        self.expired(&backups, keep)
-    }
-
     /// Removes these backups, and frees all garbage.
     pub(crate) fn finish(mut self, ids: &[Uuid]) -> Pruned {
         if let Err(error) = self.delete(ids).and_then(|()| self.collect()) {
@@ -103,7 +93,7 @@ impl<'a> Pruning<'a> {
     }
 
     /// Returns the backups before the last `keep` good ones. Later ones stay even if they are not good, as they have newer data.
-    fn expired(&mut self, oldest_first: &[Uuid], keep: u32) -> Result<Vec<Uuid>, BackupError> {
+    pub(crate) fn expired(&mut self, oldest_first: &[Uuid], keep: u32) -> Result<Vec<Uuid>, BackupError> {
         if oldest_first.len() <= keep as usize {
             return Ok(Vec::new());
         }
@@ -156,6 +146,10 @@ impl<'a> Pruning<'a> {
         if let Some((kind, name, _)) = manifest.summary.missing.first() {
             return Ok(Some(format!("it lacks all or part of {kind} {name}")));
         }
+        if let Some(voter) = manifest.summary.silent_voters.first() {
+            return Ok(Some(format!("{voter} did not respond, and may have had more templates")));
+        }
+
         let damaged = self.verifier.verify(&manifest)?;
         Ok(damaged.first().map(|object| format!("{} {} is damaged in it", object.kind, object.name)))
     }

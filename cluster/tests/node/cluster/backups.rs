@@ -373,4 +373,7 @@ fn backup_without_a_voter_keeps_the_earlier_ones() {
     let second = json_with(cluster.node(0), 5, &backup);
     assert_eq!(second["removed"], json!([]), "only the first backup has the template");
     assert!(second["warning"].as_str().unwrap().contains("node-2"), "{second}");
+
+    let pruned = cluster.node(0).json(&["backup", "prune", backup[1], "--keep", "1"]);
+    assert!(pruned["removed"] == json!([]) && pruned["uncounted"].to_string().contains("node-2"), "{pruned}");
 }

@@ -162,6 +162,31 @@ fn real_backup_of_the_fourth_release_is_pruned_and_restored() {
     assert_eq!(by_name["restored"], json!({ "paused": 1, "checkpoint": 1 }));
     assert_eq!(node.json(&restore)["restored"], json!({ "template": 3, "volume": 1, "paused": 1, "job": 1, "record": 6 }));
 
+    assert_fourth_release_runs(node);
+
+    // The checkpoints of a running machine are found by its name too.
+    let id = node.json(&["backup", &place])["backup"]["id"].take();
+    node.json(&["restore", &place, "--backup", id.as_str().unwrap(), "--only", "work", "--dry-run"]);
+}
+
+#[test]
+fn real_data_directory_and_exports_of_the_fourth_release_run() {
+    let network = Network::new("fourthdir", 1).unwrap();
+    if let Some(why) = network.why_shared() {
+        return println!("SKIPPED: {why}");
+    }
+    let node = FOURTH.start(&network, FOURTH.unpack(), &[]);
+    in_time("the node serves its templates", || node.cli(&["explain", "box"]).code == Some(0));
+    assert_fourth_release_runs(&node);
+
+    node.json(&["template", "import", "imported", node.path().join("box.fft").to_str().unwrap()]);
+    node.json(&["volume", "import", "copy", node.path().join("home.volume").to_str().unwrap()]);
+    let reader = ids(&node.json(&["fork", "imported", "--volume", "copy:/data:ro"])["children"]).remove(0);
+    assert_eq!(sh(&node, &reader, "cat /data/file"), "written");
+}
+
+/// Uses the paused machine, its checkpoint, the template, the volume, the job and Docker's records.
+fn assert_fourth_release_runs(node: &Node) {
     node.json(&["resume", "work"]);
     assert_eq!(sh(node, "work", "cat /root/note"), "two");
     node.json(&["rollback", "work"]);
@@ -169,7 +194,9 @@ fn real_backup_of_the_fourth_release_is_pruned_and_restored() {
     let reader = ids(&node.json(&["fork", "box", "--volume", "home:/data:ro"])["children"]).remove(0);
     assert_eq!(sh(node, &reader, "cat /data/file"), "written");
 
-    // The checkpoints of a running machine are found by its name too.
-    let id = node.json(&["backup", &place])["backup"]["id"].take();
-    node.json(&["restore", &place, "--backup", id.as_str().unwrap(), "--only", "work", "--dry-run"]);
+    let job = node.json(&["job", "ls"])["jobs"][0].take();
+    let results = node.cli(&["job", "results", job["id"].as_str().unwrap()]).out;
+    assert_eq!(Some(results.lines().count() as u64), job["counts"]["succeeded"].as_u64(), "{results}");
+    let records = node.http("GET", "/v1/records", b"").json();
+    assert!(records["records"]["docker/1/name/counter"].is_string(), "{records}");
 }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{exported, files, json_with, names, refused, volume};
 use crate::cluster::stage::Cluster;
-use crate::support::{Node, eventually, is_root};
+use crate::support::{Node, eventually, ids, is_root};
 
 /// Ways in which a pack can be damaged.
 #[derive(Clone, Copy, Debug)]
@@ -166,7 +166,15 @@ fn real_full_destination_can_be_pruned() {
         backups.push(back_up(node, place));
         replace_volume(node, 3);
     }
-    refused(node, &["backup", place, "--keep", "1"], "farfork backup prune");
+    refused(node, &["backup", place], "farfork backup prune");
+    refused(node, &["backup", place, "--keep", "3"], "removed: 0");
+
+    assert_eq!(node.json(&["backup", place, "--keep", "1"])["removed"], json!(backups));
+    backups = ids(&node.json(&["backup", "verify", place])["backups"]);
+    for _ in 0..2 {
+        replace_volume(node, 3);
+        backups.push(back_up(node, place));
+    }
 
     fs::remove_file(directory.join("farfork-backup/backups").join(&backups[0])).unwrap();
     for arguments in [&["prune", place][..], &["prune", place, "--keep", "1"], &["rm", place, &backups[2], "--force"]] {
