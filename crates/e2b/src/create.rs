@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use api::rules::RESERVED_LABELS;
 use api::wire::{
     AtEnd, BranchRequest, Child, Egress, ForkRequest, ForkSource, HeaderRules, KillRequest, Terms, VolumeMode, VolumeMount,
 };
@@ -269,8 +270,13 @@ pub(crate) async fn fork(
     check_count(count)?;
     check_running(&parent)?;
     let (lifetime_ms, record) = (Some(lifetime_ms(timeout.unwrap_or(DEFAULT_LIFETIME_S).max(1))), parent.record);
-    let terms =
-        Terms { labels: record.terms.listed_labels(), lifetime_ms, publish: Vec::new(), volumes: Vec::new(), ..record.terms };
+    let terms = Terms {
+        labels: inherited_labels(&record.terms),
+        lifetime_ms,
+        publish: Vec::new(),
+        volumes: Vec::new(),
+        ..record.terms
+    };
     let request =
         BranchRequest { limit_bytes: record.limit_bytes, network: record.is_connected, terms, ..BranchRequest::of(count) };
     let forking = async {
@@ -337,5 +343,24 @@ impl IdempotencyCache {
         };
         let made = cached.get_or_try_init(making).await?.clone()?;
         Ok((StatusCode::CREATED, [("content-type", HeaderValue::from_static("application/json"))], made).into_response())
+    }
+}
+
+/// Returns the labels for a sandbox's forks. A sandbox from an earlier release may have some that are now reserved.
+fn inherited_labels(terms: &Terms) -> BTreeMap<String, String> {
+    let mut labels = terms.listed_labels();
+    labels.retain(|name, _| !RESERVED_LABELS.contains(&name.as_str()));
+    labels
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn forks_inherit_no_reserved_label() {
+        let labels = ["farfork.diff", "farfork.name", SETTINGS, "owner"].map(|name| (name.to_owned(), String::new()));
+        let inherited = inherited_labels(&Terms { labels: labels.into(), ..Terms::default() });
+        assert_eq!(Vec::from_iter(inherited.into_keys()), [SETTINGS, "owner"]);
     }
 }

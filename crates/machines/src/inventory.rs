@@ -151,7 +151,13 @@ impl Machines {
     ) -> Result<KillAnswer, OperationError> {
         if request.all {
             let call = peers::kill(&request).by(caller);
-            let mut answer = self.kill_here(caller, request).await?;
+            let mut answer = match self.kill_here(caller, request).await {
+                // A machine that is just being handed over must not save those of the other nodes.
+                Err(error) if matches!(error.api_code(), ErrorCode::NotReady | ErrorCode::UnknownMachine) => {
+                    KillAnswer { killed: Vec::new(), failures: vec![error.of(format!("machines of node {}", member.node()))] }
+                }
+                here => here?,
+            };
             for (node, response) in member.call_others(&call, KILL_TIMEOUT).await {
                 match response {
                     Ok(there) => extend(&mut answer, there),

@@ -407,7 +407,12 @@ impl Moves {
         let image = match starting.await {
             Ok(forked) => forked.image.id,
             Err(error) => {
-                self.local.change_unlimited(&guard, Service::leave).await?;
+                if self.local.change_unlimited(&guard, Service::abandon).await? {
+                    // A client has killed the machine here, so its source must not run it again.
+                    self.histories.commit_history_definitely(HistoryStep::Advance(handover, Started)).await?;
+                    self.histories.commit_history_definitely(HistoryStep::Advance(handover, Settled)).await?;
+                    return Ok(());
+                }
                 self.histories.commit_history_definitely(HistoryStep::Advance(handover, Cancelled)).await?;
                 return Err(error);
             }

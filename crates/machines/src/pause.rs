@@ -359,7 +359,13 @@ impl Pauses {
         .await
         {
             transition.cancel();
-            self.local.change_unlimited(&guard, Service::leave).await?;
+            let is_killed = self.local.change_unlimited(&guard, Service::abandon).await?;
+
+            // A machine that a client has killed must not be paused again.
+            if is_killed && self.paused.commit_step_definitely(id, &paused.image, PauseStep::Remove).await.is_ok() {
+                self.release_copies(id, &paused);
+                return Err(error);
+            }
             self.paused.release(id, &paused.image).await;
             return Err(error);
         }

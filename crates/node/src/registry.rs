@@ -143,16 +143,18 @@ impl Registry {
         if let Some(machine) = inner.machines.get(&id).filter(|machine| machine.is_leaving()) {
             return Err(InvalidTransition { state: machine.lifecycle, step: Step::End }.into());
         }
-        inner.live(id)?.is_claimed = true;
+
+        let machine = inner.live(id)?;
+        machine.is_claimed = true;
+        machine.is_killed_on_request = true;
         Ok(id)
     }
 
-    /// Like [`Registry::claim`], for all running machines, optionally only those of one tenant.
+    /// Like [`Registry::claim`], for all running machines.
     #[must_use]
-    pub fn claim_all(&self, tenant: Option<&Tenant>) -> Vec<MachineId> {
+    pub fn claim_all(&self) -> Vec<MachineId> {
         let mut inner = self.lock();
-        let of = inner.machines.values().filter(|machine| tenant.is_none_or(|tenant| machine.tenant == *tenant));
-        let ids: Vec<MachineId> = of.map(|machine| machine.forked.id).collect();
+        let ids: Vec<MachineId> = inner.machines.keys().copied().collect();
         ids.into_iter().filter_map(|id| inner.claim(id)).collect()
     }
 
@@ -163,6 +165,7 @@ impl Registry {
             && machine.is_claimed
         {
             machine.is_claimed = false;
+            machine.is_killed_on_request = false;
             let ends = machine.ends;
             inner.expect_end(ends);
         }

@@ -68,6 +68,8 @@ pub struct Machine {
     pub is_stopped: bool,
     /// Whether a caller is killing or reaping the machine.
     pub is_claimed: bool,
+    /// Whether a client has asked for the kill, so that no earlier state of the machine may continue.
+    pub is_killed_on_request: bool,
     /// The machine's exit, once it has exited or was killed.
     pub exit: Option<Exit>,
 }

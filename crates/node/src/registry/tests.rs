@@ -40,6 +40,7 @@ fn machine(id: MachineId) -> Machine {
         lifecycle: Lifecycle::Running,
         is_stopped: false,
         is_claimed: false,
+        is_killed_on_request: false,
         exit: None,
     }
 }
@@ -73,7 +74,7 @@ fn a_machine_is_ended_once() {
     assert!(matches!(registry.claim(full), Err(NodeError::Ended { reason: Reason::Killed, .. })));
     assert!(!registry.report_exit(id(0xABCD_1234), &guest_exit()));
     registry.release_claim(id(0xABCD_1234));
-    assert_eq!(registry.claim_all(None), [id(0xABCD_1234)]);
+    assert_eq!(registry.claim_all(), [id(0xABCD_1234)]);
     registry.ended(id(0xABCD_1234), guest_exit(), Arc::from([]), 0);
     assert!(matches!(registry.running_machine(full), Err(NodeError::Ended { reason: Reason::GuestShutdown, .. })));
     assert_eq!(registry.counts(), Counts { running: 0, ended: 1, images: 0 });

@@ -247,6 +247,7 @@ impl Machines {
             lifecycle: spec.settings.lifecycle(),
             is_stopped: false,
             is_claimed: false,
+            is_killed_on_request: false,
             exit: None,
         });
         if let Some(ended) = early_end

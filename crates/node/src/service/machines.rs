@@ -121,7 +121,17 @@ impl Machines {
     pub fn kill(&self, ids: &[String], all: bool, tenant: Option<&Tenant>) -> Result<Killed, NodeError> {
         let (mut claimed, mut failures) = (Vec::new(), Vec::new());
         match (ids, all) {
-            ([], true) => claimed = self.registry.claim_all(tenant),
+            ([], true) => {
+                let is_wanted =
+                    |machine: &Machine| machine.exit.is_none() && tenant.is_none_or(|tenant| machine.tenant == *tenant);
+                for machine in self.all().into_iter().filter(is_wanted) {
+                    match self.registry.claim_on_request(machine.forked.id) {
+                        Ok(id) => claimed.push(id),
+                        Err(NodeError::Ended { .. }) => {}
+                        Err(error) => failures.push((machine.forked.id.to_string(), error)),
+                    }
+                }
+            }
             ([], false) => return Err(NodeError::NothingNamed),
             (_, true) => return Err(NodeError::IdsAndAll),
             (ids, false) => {
@@ -294,7 +304,7 @@ impl Machines {
     /// # Errors
     /// The first machine's [`NodeError`] if no machine could be killed.
     pub fn kill_all(&self) -> Result<(), NodeError> {
-        self.kill(&[], true, None).map(drop)
+        self.kill_claimed(&self.registry.claim_all(), Vec::new()).map(drop)
     }
 
     /// Connects to the agent in a running Linux guest. Fails if the guest has not yet applied its new identity after the fork.

@@ -9,7 +9,7 @@ use types::{FullName, MachineId, Reason};
 use super::{ImageView, Service};
 use crate::error::NodeError;
 use crate::metrics;
-use crate::registry::{Image, MachineGuard, Origin};
+use crate::registry::{Image, Machine, MachineGuard, Origin};
 
 impl Service {
     /// Saves a snapshot of a running machine under a name. The machine keeps running.
@@ -52,17 +52,28 @@ impl Service {
         self.discard(guard.id())
     }
 
+    /// Like [`Self::leave`], for a machine whose resume or arrival has failed. Returns whether a client has killed it meanwhile.
+    pub fn abandon(&self, guard: &MachineGuard) -> bool {
+        self.unregister(guard.id()).is_some_and(|machine| machine.is_killed_on_request)
+    }
+
     /// Like [`Self::leave`], for a child whose ID no client was given.
     pub(super) fn discard(&self, id: MachineId) -> Option<Reason> {
+        Some(self.unregister(id)?.exit?.ended.reason)
+    }
+
+    /// Kills a machine and removes its entry. Returns the entry if something else had ended the machine.
+    fn unregister(&self, id: MachineId) -> Option<Machine> {
         let mut was_killed_here = false;
         loop {
             if let Ok(id) = self.machines.registry.claim(id) {
                 self.machines.registry.leave_silently(id);
                 was_killed_here = self.machines.end_claimed(id, "it was paused").is_ok();
             }
-            if let Some(exit) = self.machines.known(id)?.exit {
+            let machine = self.machines.known(id)?;
+            if machine.exit.is_some() {
                 self.machines.registry.forget_ended(id);
-                return (!was_killed_here).then_some(exit.ended.reason);
+                return (!was_killed_here).then_some(machine);
             }
             // Another thread is already ending the machine. Wait for that thread to finish.
             std::thread::sleep(Duration::from_millis(5));

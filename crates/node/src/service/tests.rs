@@ -163,3 +163,36 @@ fn stored_template_stays_complete_while_the_memory_that_it_shares_arrives() {
     images.register_image(facts, Origin::Store, Some(name));
     assert_eq!(percent(), 100);
 }
+
+#[test]
+fn failed_arrival_tells_a_clients_kill_from_the_nodes_own() {
+    let (service, _data) = service("");
+    let machines = service.machines();
+    let start = || machines.guard(first_child(&fork(&service, probe(), 1).unwrap())).now_or_never().unwrap();
+    assert!(!service.abandon(&start()));
+
+    let by_node = start();
+    machines.kill_all().unwrap();
+    assert!(!service.abandon(&by_node));
+
+    let by_id = start();
+    machines.kill(&[by_id.id().to_string()], false, None).unwrap();
+    assert!(service.abandon(&by_id));
+
+    let among_all = start();
+    machines.kill(&[], true, None).unwrap();
+    assert!(service.abandon(&among_all));
+}
+
+#[test]
+fn kill_of_all_reports_a_machine_that_is_being_handed_over() {
+    let (service, _data) = service("");
+    let children = fork(&service, probe(), 2).unwrap().children;
+    let guard = service.machines().guard(children[0].id).now_or_never().unwrap();
+    let _transition = service.begin(&guard, Step::Replace).unwrap();
+    service.machines().registry.claim(guard.id()).unwrap();
+
+    let (killed, failures) = service.machines().kill(&[], true, None).unwrap();
+    assert_eq!(killed, [children[1].id]);
+    assert!(matches!(failures.as_slice(), [(_, NodeError::Transition(_))]), "{failures:?}");
+}

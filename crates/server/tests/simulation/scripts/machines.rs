@@ -3,12 +3,15 @@
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use api::ErrorCode;
+use api::wire::Egress;
 use futures_util::future::{join, join_all};
 use serde_json::json;
 use tokio::task::spawn_blocking;
+use tokio::time::sleep;
 use types::MachineId;
 
-use super::{branch, expect_refusal, fork, host_of, other_host, write, writing_to};
+use super::{SETTLE, branch, expect_refusal, fork, host_of, other_host, write, writing_to};
 use crate::clients::{DAY_MS, Outcome, text};
 use crate::process::Process;
 
@@ -28,7 +31,41 @@ pub(super) async fn race_lifetimes(process: Arc<Process>) -> Outcome {
             race_lifetime(&process, operation, delay).await.map_err(|error| format!("{operation}, {delay:?}: {error}"))?;
         }
     }
-    Ok(())
+
+    // The first host may be the only voter.
+    process.world.process(other_host(&process.world, 0)).run(change_without_quorum).await
+}
+
+/// Without a quorum, a machine with a checkpoint accepts a lifetime and saves it later, but refuses network rules.
+async fn change_without_quorum(process: Arc<Process>) -> Outcome {
+    let id = fork(&process, process.host, json!({ "terms": { "lifetime_ms": DAY_MS } })).await?;
+    process.operate(id, "checkpoint", json!({})).await?;
+
+    process.world.hosts.lock()[process.host].side = true;
+    sleep(SETTLE).await;
+
+    // These nodes have no NAT, so an attempt to apply the rules would fail with another code.
+    match Box::pin(process.services.machines.set_egress(id, Egress::default())).await {
+        Err(error) if error.api_code() == ErrorCode::NoQuorum => {}
+        other => return Err(format!("new rules without a quorum have returned {other:?}")),
+    }
+    process.operate(id, "lifetime", json!({ "lifetime_ms": 2 * DAY_MS })).await?;
+
+    process.world.hosts.lock()[process.host].side = false;
+    let expected = format!("\"lifetime_ms\":{}", 2 * DAY_MS);
+    for _ in 0..20 {
+        sleep(SETTLE).await;
+        let state = process.member.consensus.stale();
+        if state
+            .histories
+            .checkpoints
+            .values()
+            .any(|saved| saved.machine == Some(id) && saved.history.expose().contains(&expected))
+        {
+            return Ok(());
+        }
+    }
+    Err(format!("the checkpoint of machine {id} has kept the old lifetime"))
 }
 
 async fn race_lifetime(process: &Process, operation: &str, delay: Delay) -> Outcome {
