@@ -23,7 +23,7 @@ use futures_util::StreamExt;
 use membership::background::run_to_completion;
 use membership::capacity::{Priority, ROOM_TIMEOUT, RoomRequest};
 use membership::peers::{self, CallError, TRANSFER_TIMEOUT};
-use membership::placing::{name_of, needs_on};
+use membership::placing::{RoomSearch, name_of, needs_on};
 use membership::{LocalNode, Membership, OperationError};
 use node::lifecycle::Step;
 use node::published::{Ports, Published};
@@ -118,16 +118,22 @@ impl Moves {
     ) -> Result<Moved, OperationError> {
         let state = self.histories.state_with_histories().await?;
         let (_, timeout) = self.urgency(copy_deadline)?;
-        let deadline = Instant::now() + timeout;
-        let destinations = self.destinations(&state, &self.local.machine(id)?, !timeout.is_zero());
+        let member = self.local.member()?;
+        let search = RoomSearch::begin(member, timeout);
 
+        let mut tried = Vec::new();
         let mut failure = None;
-        for node in destinations {
+        while tried.len() < CANDIDATES_MAX {
+            // The best node may have changed during a wait.
+            let destinations = self.destinations(&member.consensus.stale(), &self.local.machine(id)?, !timeout.is_zero());
+            let Some(node) = destinations.into_iter().find(|node| !tried.contains(node)) else { break };
+            tried.push(node);
+
             let error = match self.move_with_volumes(id, node, copy_deadline).await {
                 Ok(moved) => return Ok(moved),
                 Err(error) => error,
             };
-            let has_waited = !timeout.is_zero() && error.code() == ErrorCode::NoPlace.as_str() && Instant::now() >= deadline;
+            let has_waited = error.code() == ErrorCode::NoPlace.as_str() && search.is_over(member);
             if has_waited || self.local.machine(id).is_err() {
                 return Err(error);
             }

@@ -22,7 +22,7 @@ use control::state::{ImageKey, Life, PauseStep, Paused};
 use membership::background::run_to_completion;
 use membership::capacity::ROOM_TIMEOUT;
 use membership::peers::{MachineRequest, TRANSFER_TIMEOUT};
-use membership::placing::{check_format, needs_on};
+use membership::placing::{RoomSearch, check_format, needs_on};
 use membership::{ClusterError, LocalNode, Membership, OperationError, ServiceError};
 use node::lifecycle::Step;
 use node::registry::Machine;
@@ -154,6 +154,7 @@ impl Pauses {
     pub async fn resume(self: &Arc<Self>, id: MachineId, request: &ResumeRequest) -> Result<Found, OperationError> {
         lifetime(request.lifetime_ms)?;
         let (member, mut tried, mut failure) = (self.local.member()?, Vec::new(), None);
+        let search = RoomSearch::begin(member, ROOM_TIMEOUT);
         loop {
             let found = self.locator.find(id, None).await?.ok_or_else(|| NodeError::UnknownMachine { id: id.to_string() })?;
             if found.node.is_some() {
@@ -181,8 +182,6 @@ impl Pauses {
                 return Err(failure.expect("a node was tried"));
             };
             tried.push(node);
-            let began = tokio::time::Instant::now();
-            let has_waited = || state.has_running_jobs() && began.elapsed() >= ROOM_TIMEOUT;
             let resuming = async {
                 check_open(&state, node)?;
                 if !copies.contains(&node) {
@@ -198,8 +197,7 @@ impl Pauses {
             };
             match resuming.await.map(|mut records| records.pop()) {
                 Ok(Some(record)) => return Ok(Found { record, node: Some(node) }),
-                // A machine that has waited for room in vain does not wait again on each of the other nodes.
-                Err(error) if error.code() == ErrorCode::NoPlace.as_str() && has_waited() => return Err(error),
+                Err(error) if error.code() == ErrorCode::NoPlace.as_str() && search.is_over(member) => return Err(error),
                 other => failure = failure.or(other.err()).or(Some(NodeError::Panicked.into())),
             }
         }

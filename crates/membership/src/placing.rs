@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use control::State;
-use control::place::{Loads, Plan, VCPU_MILLIS, Wanted, needs_of_child, plan_fork, plan_fork_ahead_of_tasks};
+use control::place::{Headroom, Loads, Plan, VCPU_MILLIS, Wanted, needs_of_child, plan_fork, plan_fork_ahead_of_tasks};
 use control::state::{ImageKey, Resources, Spread};
 use tokio::time::Instant;
 use types::{Digest, FullName, Guard, NodeId};
@@ -16,6 +16,34 @@ use crate::{ClusterError, Membership};
 const LOADS_AGE_MAX: Duration = Duration::from_millis(500);
 /// Timeout for the leader's response. It is short because a fork waits for it, and can do without.
 const LOADS_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// Bounds the wait of a request that any node could serve. After a wait in vain on one node, the request waits once more on
+/// another, but only if tasks have started or ended meanwhile.
+pub struct RoomSearch {
+    began: Instant,
+    timeout: Duration,
+    before: Arc<State>,
+}
+
+impl RoomSearch {
+    /// Starts a search in which one node may take `timeout`.
+    #[must_use]
+    pub fn begin(member: &Membership, timeout: Duration) -> Self {
+        Self { began: Instant::now(), timeout, before: member.consensus.stale() }
+    }
+
+    /// Returns whether to give up after a node had no room.
+    #[must_use]
+    pub fn is_over(&self, member: &Membership) -> bool {
+        let state = member.consensus.stale();
+        let waited = self.began.elapsed();
+        if self.timeout.is_zero() || waited < self.timeout || !state.has_running_jobs() {
+            return false;
+        }
+
+        waited >= self.timeout * 2 || Headroom::of_nodes(&state) == Headroom::of_nodes(&self.before)
+    }
+}
 
 impl Membership {
     /// Returns the digest of the image that a cluster template points at.

@@ -12,7 +12,7 @@ use control::state::format::WITH_HISTORIES;
 use control::state::{Holder, ImageKey, State};
 use futures_util::future::BoxFuture;
 use membership::capacity::ROOM_TIMEOUT;
-use membership::placing::name_of;
+use membership::placing::{RoomSearch, name_of};
 use membership::{ClusterError, OperationError};
 use node::peers::{HOLDERS_MAX, PeerError};
 use node::service::Offer;
@@ -187,17 +187,14 @@ impl Forks {
         began: Instant,
     ) -> Result<ForkAnswer, OperationError> {
         let (image, unplaced) = (placement.image.clone(), placement.unplaced.take());
+        let search = RoomSearch::begin(self.local.member()?, ROOM_TIMEOUT);
         let mut results = self.start_parts(caller, placement).await?;
         let mut failed_nodes = Vec::new();
         loop {
             let is_unstarted = |(_, _, result): &Part| result.as_ref().is_err_and(|error| error.is_one_of(&NOT_STARTED));
             let count = results.iter().filter(|part| is_unstarted(part)).map(|(_, count, _)| count).sum();
-            // Children that have waited for room in vain do not wait again on each of the other nodes.
             let lacks_room = |(_, _, result): &Part| result.as_ref().is_err_and(|error| error.is_one_of(&[ErrorCode::NoPlace]));
-            let has_waited = began.elapsed() >= ROOM_TIMEOUT
-                && results.iter().any(lacks_room)
-                && self.local.member()?.consensus.stale().has_running_jobs();
-            if count == 0 || has_waited {
+            if count == 0 || results.iter().any(lacks_room) && search.is_over(self.local.member()?) {
                 break;
             }
             failed_nodes.extend(results.iter().filter(|(_, _, result)| result.is_err()).map(|(node, _, _)| *node));

@@ -145,6 +145,17 @@ mod scripted {
     }
 
     #[test]
+    fn requests_for_memory_and_slots_go_before_queued_tasks() {
+        assert_passes(Script::FullMemory);
+        assert_passes(Script::FullSlots);
+    }
+
+    #[test]
+    fn a_wait_for_tasks_continues_on_a_node_with_newer_ones() {
+        assert_passes(Script::SecondWait);
+    }
+
+    #[test]
     fn a_wait_for_tasks_is_bounded_and_names_the_resource() {
         assert_passes(Script::GivingUp);
     }

@@ -23,7 +23,7 @@ use types::{Name, NodeId};
 use crate::engine::SimulatedEngine;
 use crate::network::{Links, NoOutsiders, address};
 use crate::observer::{Bug, Observer};
-use crate::scripts::{Script, capacity};
+use crate::scripts::capacity;
 use crate::world::{Scenario, World};
 
 const CAPACITY: Resources = Resources { memory_bytes: 1 << 40, cpu_millis: 1 << 20, machines: 1 << 20 };
@@ -117,12 +117,11 @@ impl Process {
 
         let services = Arc::clone(app.services());
         let observe = |inner| Observer::wrap(world, host, node, inner);
-        let cpu_millis = match world.scenario {
-            Scenario::Scale(_) => 2000,
-            Scenario::Script(Script::Overtaking | Script::GivingUp | Script::Evacuation) => capacity::CPU_MILLIS,
-            _ => CAPACITY.cpu_millis,
+        let capacity = match world.scenario {
+            Scenario::Scale(_) => Resources { cpu_millis: 2000, ..CAPACITY },
+            Scenario::Script(script) => capacity::of_nodes(script, CAPACITY),
+            _ => CAPACITY,
         };
-        let capacity = Resources { cpu_millis, ..CAPACITY };
         services.join(&data, &member, capacity, observe, || {}).unwrap();
         services.bases.start();
 

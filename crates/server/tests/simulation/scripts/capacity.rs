@@ -7,17 +7,28 @@ use api::wire::{ForkRequest, ForkSource, Inputs, JobRequest, Work};
 use builds::{Derivation, PreparedBuild};
 use control::catalog::Kind;
 use control::place::Headroom;
+use control::state::Resources;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 use types::FullName;
 
-use super::{SETTLE, expect_refusal, fork, host_of};
+use super::{SETTLE, Script, expect_refusal, fork, host_of};
 use crate::clients::{Outcome, admin, text};
 use crate::process::Process;
 use crate::world::World;
 
-/// CPU time of each node. A machine and a task both take 1, and a capacity lease gets no margin from less than 8.
-pub(crate) const CPU_MILLIS: u64 = 7;
+/// The resources of a task, apart from the memory for its output.
+const TASK: Resources = Resources { memory_bytes: 1 << 30, cpu_millis: 1, machines: 1 };
+
+/// Returns the capacity of each node. For the scripts of this module, one resource is enough for only seven tasks.
+pub(crate) fn of_nodes(script: Script, ample: Resources) -> Resources {
+    match script {
+        Script::Overtaking | Script::SecondWait | Script::GivingUp | Script::Evacuation => Resources { cpu_millis: 7, ..ample },
+        Script::FullMemory => Resources { memory_bytes: TASK.memory_bytes * 15 / 2, ..ample },
+        Script::FullSlots => Resources { machines: 7, ..ample },
+        _ => ample,
+    }
+}
 
 /// Checks that every kind of request gets the first room that tasks free, although more tasks are waiting.
 pub(super) async fn overtake_tasks(process: Arc<Process>) -> Outcome {
@@ -49,9 +60,62 @@ pub(super) async fn overtake_tasks(process: Arc<Process>) -> Outcome {
         ("/v1/forks".to_owned(), json!({ "from": from, "count": 3 })),
         (format!("/v1/machines/{id}/move"), json!({})),
     ];
+    post_each_when_full(&process, &cases).await
+}
+
+/// Like [`overtake_tasks`], for resources that a rollback needs too.
+pub(super) async fn overtake_large_tasks(process: Arc<Process>) -> Outcome {
+    let from = json!({ "template": process.any_image(Kind::Template)?.to_string() });
+    let large = json!({ "limit_bytes": TASK.memory_bytes });
+    let id = fork(&process, 1, large.clone()).await?;
+    let paused = fork(&process, 2, large).await?;
+    process.operate(id, "checkpoint", json!({})).await?;
+    process.operate(paused, "pause", json!({})).await?;
+    submit_job(&process).await?;
+
+    let cases = [
+        ("/v1/forks".to_owned(), json!({ "from": from, "limit_bytes": TASK.memory_bytes })),
+        (format!("/v1/machines/{id}/branch"), json!({ "on": "node-3", "limit_bytes": TASK.memory_bytes })),
+        (format!("/v1/machines/{paused}/resume"), json!({})),
+        (format!("/v1/machines/{id}/rollback"), json!({})),
+        (format!("/v1/machines/{id}/move"), json!({})),
+    ];
+    post_each_when_full(&process, &cases).await
+}
+
+/// Checks that requests for any node outlast their first wait if another node starts tasks meanwhile.
+pub(super) async fn wait_on_another_node(process: Arc<Process>) -> Outcome {
+    let from = json!({ "template": process.any_image(Kind::Template)?.to_string() });
+    let id = fork(&process, 1, json!({})).await?;
+    let paused = fork(&process, 2, json!({})).await?;
+    process.operate(paused, "pause", json!({})).await?;
+    process.post::<Value>("/v1/nodes/node-3/cordon", json!({})).await?;
+    submit_job(&process).await?;
+    until_full(&process).await?;
+
+    let tasks = async {
+        sleep(SETTLE).await;
+        process.post::<Value>("/v1/nodes/node-3/uncordon", json!({})).await?;
+        sleep(membership::capacity::ROOM_TIMEOUT + SETTLE * 2).await;
+        process.world.agents.end_programs();
+        Ok::<(), String>(())
+    };
+    tokio::try_join!(
+        process.post::<Value>("/v1/forks", json!({ "from": from })),
+        process.operate(id, "move", json!({})),
+        process.operate(paused, "resume", json!({})),
+        tasks,
+    )?;
+
+    let machines = process.world.process(3).service.machines().taken().machines;
+    if machines == 3 { Ok(()) } else { Err(format!("{machines} of 3 machines run on the node with the newest tasks")) }
+}
+
+/// Checks that each request, a path and a body, waits in a full cluster and succeeds when the running tasks end.
+async fn post_each_when_full(process: &Process, cases: &[(String, Value)]) -> Outcome {
     for (path, request) in cases {
-        until_full(&process).await?;
-        let response = after_tasks_end(&process.world, process.post::<Value>(&path, request.clone())).await;
+        until_full(process).await?;
+        let response = after_tasks_end(&process.world, process.post::<Value>(path, request.clone())).await;
         let response = response.map_err(|error| format!("{path} with {request}: {error}"))?;
         if response["failures"].as_array().is_some_and(|failures| !failures.is_empty()) {
             return Err(format!("{path} with {request}: {response}"));
@@ -132,18 +196,19 @@ async fn derive(process: &Process) -> Outcome {
 async fn submit_job(process: &Process) -> Outcome {
     let template = process.any_image(Kind::Template)?.to_string();
     let mut request = JobRequest::new(template, Inputs::Count(2000), Work::Exec(vec!["work".to_owned()]));
-    request.cpu_millis = Some(1);
+    request.cpu_millis = Some(TASK.cpu_millis);
+    request.memory_bytes = Some(TASK.memory_bytes);
 
     process.world.agents.hold_programs();
     process.post::<Value>("/v1/jobs", json!(request)).await.map(drop)
 }
 
-/// Waits until no open node has CPU time left, which may take until a capacity lease expires.
+/// Waits until no open node has room for a task, which may take until a capacity lease expires.
 async fn until_full(process: &Process) -> Outcome {
     for _ in 0..40 {
         sleep(SETTLE).await;
         let state = process.state();
-        if Headroom::of_nodes(&state).iter().all(|(node, room)| room.now.cpu_millis == 0 || !state.nodes[node].is_open()) {
+        if Headroom::of_nodes(&state).iter().all(|(node, room)| !TASK.fits(room.now) || !state.nodes[node].is_open()) {
             return Ok(());
         }
     }
