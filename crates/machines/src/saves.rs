@@ -14,6 +14,7 @@ use api::ErrorCode;
 use api::wire::{ClusterEvent, Lifecycle};
 use catalog::Scope;
 use control::State;
+use control::catalog::names;
 use control::command::Command;
 use control::state::{HandoverStage, HistoryStep, Life, PauseStep, format};
 use membership::placing::{check_format, name_of};
@@ -196,7 +197,7 @@ impl Saves {
         match self.verdict(&saved).await? {
             Verdict::Continue => {}
             Verdict::Obsolete => return self.remove_note(id).await,
-            Verdict::Superseded => return self.keep_as_template(&saved).await,
+            Verdict::Superseded => return self.supersede(&saved).await,
         }
 
         if !saved.record.written_versions.is_empty() {
@@ -273,22 +274,46 @@ impl Saves {
         }
     }
 
-    /// Turns a state that cannot continue under its ID into a template.
-    async fn keep_as_template(&self, saved: &SavedMachine) -> Result<(), OperationError> {
-        let id = saved.record.id;
-        let name = Name::parse(&format!("saved-{:.12}", saved.image.digest.to_string())).map_err(NodeError::from)?;
-        let template = FullName { tenant: saved.record.tenant.clone(), name };
-
-        let file = saved.file();
-        let image = self.local.host().work(move |service| Ok(service.images().store().open_image(&file)?)).await?;
-        self.importer.add_template(&template, &image, None, Uuid::now_v7()).await?;
-        self.files.adopt_stored(&saved.file()).await;
-
+    async fn supersede(&self, saved: &SavedMachine) -> Result<(), OperationError> {
+        let template = self.keep_as_template(&saved.file()).await?;
         let node = self.local.member()?.name();
         let message =
             format!("it may have run elsewhere since node {node} saved it; the saved state is the template {template}");
         self.report("machine.superseded", saved, message);
+        self.remove_note(saved.record.id).await
+    }
+
+    /// Reports the end of a machine whose note is corrupt, and keeps its image. Without its settings, it cannot resume.
+    pub(crate) async fn salvage(&self, id: MachineId, file: &FullName) -> Result<(), OperationError> {
+        let member = self.local.member()?;
+        let is_recorded = member.read().await?.paused.get(&id).is_some_and(|paused| names::paused(id, &paused.image) == *file);
+
+        if !is_recorded {
+            let template = self.keep_as_template(file).await?;
+            let message =
+                format!("its record on node {} is corrupt; its saved state is the template {template}", member.name());
+            tracing::error!(machine = %id, "{message}");
+            self.local.event_log().record(ClusterEvent {
+                machine: Some(id),
+                lifecycle: Some(Lifecycle::Ended),
+                reason: Some(Reason::NodeLost.code().to_owned()),
+                message: Some(message),
+                ..ClusterEvent::new("machine.ended", Some(&file.tenant))
+            });
+        }
         self.remove_note(id).await
+    }
+
+    /// Turns a state that cannot continue under its ID into a template, and returns the template's name.
+    async fn keep_as_template(&self, file: &FullName) -> Result<FullName, OperationError> {
+        let opened = file.clone();
+        let image = self.local.host().work(move |service| Ok(service.images().store().open_image(&opened)?)).await?;
+        let name = Name::parse(&format!("saved-{:.12}", image.digest().to_string())).map_err(NodeError::from)?;
+        let template = FullName { tenant: file.tenant.clone(), name };
+
+        Box::pin(self.importer.add_template(&template, &image, None, Uuid::now_v7())).await?;
+        self.files.adopt_stored(file).await;
+        Ok(template)
     }
 
     async fn remove_note(&self, id: MachineId) -> Result<(), OperationError> {

@@ -85,9 +85,15 @@ impl Shutdown {
     }
 
     /// Refuses new machines from now on, and moves or saves the running ones within `timeout`. Returns those for which both have
-    /// failed; they keep running. Does nothing outside a cluster.
+    /// failed; they keep running. Outside a cluster, that is all of them.
     pub async fn preserve_machines(&self, timeout: Duration) -> Vec<MachineId> {
-        let Ok(member) = self.local.member() else { return Vec::new() };
+        let Ok(member) = self.local.member() else {
+            let lost = self.machines_to_preserve();
+            for id in &lost {
+                tracing::warn!(machine = %id, "killing a machine: only a member of a cluster can preserve it");
+            }
+            return lost;
+        };
         member.capacity.set_phase(Phase::Preserving);
         let stop = Stop::begin(member, timeout, StopReport::read(self.local.store()));
 
@@ -354,6 +360,13 @@ impl Shutdown {
     pub async fn resume_preserved(self: Arc<Self>) {
         let Ok(member) = self.local.member() else { return };
         self.send_report(member).await;
+
+        for (id, file) in SavedMachine::corrupt(self.local.store()) {
+            wait_for_registration(member).await;
+            if let Err(error) = self.saves.salvage(id, &file).await {
+                tracing::error!(machine = %id, %error, "cannot keep a machine whose record is corrupt; will retry at the next start");
+            }
+        }
 
         let this = &self;
         let mut delay = RESUME_DELAY_MIN;

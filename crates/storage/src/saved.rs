@@ -50,6 +50,14 @@ impl SavedMachine {
         names::paused_machine(&name.name).is_some_and(|id| store.notes().contains(KIND, id))
     }
 
+    /// Lists the machines whose notes are corrupt, each with the name of its image.
+    #[must_use]
+    pub fn corrupt(store: &Store) -> Vec<(MachineId, FullName)> {
+        let files = store.entries().into_iter().map(|entry| entry.name).filter(|file| Self::owns(store, file));
+        let machines = files.filter_map(|file| Some((names::paused_machine(&file.name)?, file)));
+        machines.filter(|(id, _)| Self::find(store, *id).is_none()).collect()
+    }
+
     /// Returns the name of the machine's image in the store.
     #[must_use]
     pub fn file(&self) -> FullName {

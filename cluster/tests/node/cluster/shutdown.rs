@@ -156,7 +156,13 @@ fn real_stop_keeps_a_writer_that_waits_for_its_disk_rate() {
     let node = cluster.node(0);
     linux::provide(node, linux::BASE);
     node.json(&["volume", "create", "home", "--size", "64MiB"]);
-    let writer = ids(&node.json(&["fork", "base", "-v", "home:/h", "--disk-rate", "64KiB"])["children"]).remove(0);
+    let mut fork = vec!["fork", "base", "-v", "home:/h", "--disk-rate", "64KiB"];
+    if node.cli(&["fork", "--guest", "probe", "--memory", "16MiB", "--cpu-limit", "0.05"]).code == Some(0) {
+        fork.extend(["--cpu-limit", "0.5"]);
+    } else {
+        println!("SKIPPED: the CPU limit, which needs control groups");
+    }
+    let writer = ids(&node.json(&fork)["children"]).remove(0);
 
     // At that rate the data takes longer than the stop may.
     sh(node, &writer, "head -c 3000000 /dev/zero >/h/file; echo end >>/h/file; sync >/dev/null 2>&1 &");
@@ -169,6 +175,47 @@ fn real_stop_keeps_a_writer_that_waits_for_its_disk_rate() {
     in_time("the writer is resumed", || linux::exec(node, &writer, "true").code == Some(0));
     assert_eq!(sh(node, &writer, "tail -c 4 /h/file"), "end");
     assert_eq!(node.json(&["show", &writer])["machine"]["rate_limits"]["disk_bytes_per_second"], 64 << 10);
+}
+
+#[test]
+fn real_full_store_and_corrupt_note_are_reported() {
+    let mut cluster = Cluster::unstarted("losses", 2);
+    cluster.node_args = ["--on-stop=preserve", "--preserve-timeout=30s"].map(str::to_owned).into();
+    let mut cluster = cluster.joined(1);
+    let fork = |node: &Node| ids(&node.json(&["fork", "--guest", "probe", "--memory", "16MiB"])["children"]).remove(0);
+    let has_ended =
+        |node: &Node, cause: &str| node.cli(&["events", "--no-follow", "--type", "machine.ended"]).out.contains(cause);
+
+    let saved = fork(cluster.node(1));
+    cluster.crash(0);
+    stop(&mut cluster, 1);
+    let note = cluster.directory(1).join(format!("data/store/NOTES/saved-machine-1.{saved}.json"));
+    std::fs::File::options().write(true).open(note).unwrap().set_len(20).unwrap();
+
+    // The voter's store has no room for a machine.
+    cluster.start_with(0, &["--store-limit=1KiB"]);
+    cluster.wait_for_nodes(1, 1);
+    let lost = fork(cluster.node(0));
+    stop(&mut cluster, 0);
+    let report = membership::directory::lost_at_last_stop(&cluster.directory(0).join("data")).unwrap();
+    assert!(report.len() == 1 && report[0].id.to_string() == lost, "{report:?}");
+    assert!(report[0].ended.as_ref().unwrap().detail.contains("store"), "{report:?}");
+
+    cluster.start(0);
+    cluster.start(1);
+    eventually("the full store is reported", || has_ended(cluster.node(0), "without preserving it"));
+    eventually("the corrupt note is reported", || has_ended(cluster.node(1), "is corrupt"));
+    assert!(cluster.node(1).cli(&["template", "ls"]).out.contains("saved-"));
+}
+
+#[test]
+fn node_outside_a_cluster_reports_the_machines_that_it_cannot_preserve() {
+    let mut node = Node::start_with("", &["--on-stop=preserve"]);
+    let id = ids(&node.json(&["fork", "--guest", "probe", "--memory", "16MiB"])["children"]).remove(0);
+
+    node.signal(Signal::TERM);
+    assert_eq!(node.wait().code(), Some(5));
+    assert!(node.log().lines().any(|line| line.contains("killing a machine") && line.contains(&id)), "{}", node.log());
 }
 
 #[test]

@@ -111,7 +111,7 @@ impl StartError {
             }
             Self::Listen { flag, .. } => return format!("choose another address or port with {flag}"),
             Self::MachinesLost { .. } => {
-                "after the next start, `farfork ls --all` lists them, and `farfork show` gives the cause"
+                "the log above names them; in a cluster, so does `farfork ls --all` after the next start"
             }
             Self::Runtime(_) => "check the limits on processes and file descriptors (`farfork doctor`)",
         };
