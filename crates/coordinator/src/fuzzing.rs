@@ -11,16 +11,18 @@ use machines::merges::survey::mounts_in;
 use membership::join;
 use membership::token::JoinToken;
 use node::fuzzing::Target;
+pub use storage::fuzzing::note as store_note;
 use types::{Digest, Name, NodeId, Tenant};
 use uuid::Uuid;
 
 /// All targets of this module.
-pub const TARGETS: [Target; 5] = [
+pub const TARGETS: [Target; 6] = [
     ("join", join_request),
     ("join_token", token),
     ("raft_message", raft_message),
     ("secret_header", secret_header),
     ("guest_mounts", guest_mounts),
+    ("store_note", store_note),
 ];
 
 /// Decodes a join request, which unauthenticated clients can send to a voter, and a reply, which a new node takes from anyone.

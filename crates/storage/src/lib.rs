@@ -5,6 +5,7 @@
 pub mod bases;
 pub mod bucket;
 pub mod files;
+pub mod fuzzing;
 pub mod images;
 pub mod import;
 pub mod paused;

@@ -15,7 +15,7 @@ const VERSIONS_MAX: usize = 256;
 
 /// This node's last writer of a volume, and the ancestors of its writes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Lineage {
+pub(crate) struct Lineage {
     /// The fingerprint of the cluster's CA.
     pub(super) authority: Digest,
     /// The ID under which the node has taken the lock.

@@ -2,7 +2,7 @@
 
 mod handover;
 mod in_use;
-mod lineage;
+pub(crate) mod lineage;
 mod local;
 mod publish;
 mod rejoin;
