@@ -20,11 +20,12 @@ use crate::world::World;
 /// The resources of a task, apart from the memory for its output.
 const TASK: Resources = Resources { memory_bytes: 1 << 30, cpu_millis: 1, machines: 1 };
 
-/// Returns the capacity of each node. For the scripts of this module, one resource is enough for only seven tasks.
+/// Returns the capacity of each node. For the scripts of this module, one resource is enough for only a few tasks. The margin of a
+/// capacity lease, an eighth, displaces none of them.
 pub(crate) fn of_nodes(script: Script, ample: Resources) -> Resources {
     match script {
         Script::Overtaking | Script::SecondWait | Script::GivingUp | Script::Evacuation => Resources { cpu_millis: 7, ..ample },
-        Script::FullMemory => Resources { memory_bytes: TASK.memory_bytes * 15 / 2, ..ample },
+        Script::FullMemory => Resources { memory_bytes: TASK.memory_bytes * 7 / 2, ..ample },
         Script::FullSlots => Resources { machines: 7, ..ample },
         _ => ample,
     }
@@ -74,10 +75,10 @@ pub(super) async fn overtake_large_tasks(process: Arc<Process>) -> Outcome {
     submit_job(&process).await?;
 
     let cases = [
+        (format!("/v1/machines/{id}/rollback"), json!({})),
         ("/v1/forks".to_owned(), json!({ "from": from, "limit_bytes": TASK.memory_bytes })),
         (format!("/v1/machines/{id}/branch"), json!({ "on": "node-3", "limit_bytes": TASK.memory_bytes })),
         (format!("/v1/machines/{paused}/resume"), json!({})),
-        (format!("/v1/machines/{id}/rollback"), json!({})),
         (format!("/v1/machines/{id}/move"), json!({})),
     ];
     post_each_when_full(&process, &cases).await
