@@ -148,7 +148,7 @@ impl Creation<'_> {
         };
         if let Some((keep, verifier)) = keep.zip(progress.verifier) {
             let pruning = Pruning::new(repository, lock, verifier);
-            if let Err(error) = apply_retention(repository, pruning, &manifest.summary, keep, &mut answer) {
+            if let Err(error) = apply_retention(repository, pruning, &manifest.summary, keep, passphrase, &mut answer) {
                 answer.retention_failed = true;
                 answer.warning = Some(format!("cannot verify the earlier backups, so they stay: {}", error.with_remedy()));
             }
@@ -392,6 +392,7 @@ fn apply_retention(
     mut pruning: Pruning<'_>,
     new: &Summary,
     keep: u32,
+    passphrase: &Passphrase,
     answer: &mut BackupAnswer,
 ) -> Result<(), BackupError> {
     let mut backups = repository.by_cluster()?.remove(&new.cluster).unwrap_or_default();
@@ -409,13 +410,23 @@ fn apply_retention(
         return Ok(());
     }
 
+    if let [.., previous, _] = backups[..]
+        && let Err(BackupError::WrongPassphrase(_)) = repository.find(Some(&previous.to_string()))?.check_passphrase(passphrase)
+    {
+        answer.warning =
+            Some("this backup has another passphrase than the previous one; keep a copy of the new one".to_owned());
+    }
+
     let expired = pruning.expired(&backups, keep)?;
     let pruned = pruning.finish(&expired);
     answer.removed = pruned.removed;
     answer.uncounted = pruned.uncounted;
     answer.freed_bytes = pruned.freed_bytes;
     answer.retention_failed = pruned.failure.is_some() && !expired.is_empty();
-    answer.warning = pruned.failure.map(|error| format!("cannot free the data of earlier backups: {}", error.with_remedy()));
+    if let Some(error) = pruned.failure {
+        let earlier = answer.warning.take().map(|warning| warning + "; ").unwrap_or_default();
+        answer.warning = Some(format!("{earlier}cannot free the data of earlier backups: {}", error.with_remedy()));
+    }
     Ok(())
 }
 

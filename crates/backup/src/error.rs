@@ -89,7 +89,9 @@ impl ServiceError for BackupError {
             }
             Self::Irreplaceable(_) => "make a new backup first, or give --force",
             Self::NoGoodBackup => "make a new backup first; `farfork backup verify DEST` shows what is wrong",
-            Self::UnknownNeeds { .. } => "restore what you need from it, then remove it with `farfork backup rm DEST ID`",
+            Self::UnknownNeeds { .. } => {
+                "a new backup may heal it; if not, restore what you need from it, then run `farfork backup rm DEST ID`"
+            }
             Self::OtherOwner { .. } => "run the command as that user",
             Self::Bucket(BucketError::Full { .. }) => {
                 "make room on that disk; `farfork backup prune DEST` frees unused data, and with --keep N also older backups"

@@ -45,7 +45,9 @@ impl Lock {
         };
         let thread = std::thread::Builder::new().name("backup-lock".to_owned()).spawn(renew).map_err(BucketError::Threads)?;
         let lock = Self { renewed, thread: Some((stop, thread)) };
-        let locks = bucket.list_files(DIRECTORY)?;
+        let mut locks = bucket.list_files(DIRECTORY)?;
+        // No holder has a dot in its name, unlike the files that file managers and NFS leave.
+        locks.retain(|other| !other.key.contains('.'));
         // Both times are by the destination's clock.
         let now = locks.iter().find(|other| other.key == key).ok_or(BackupError::LockLost)?.modified;
         match locks.iter().find(|other| other.key != key && other.modified + TERM > now) {

@@ -146,6 +146,13 @@ fn real_only_complete_and_sound_backups_replace_earlier_ones() {
     fs::write(work.path().join("farfork-backup/backups").join(&unreadable), "damaged").unwrap();
     assert!(json_with(node, 5, &["backup", "prune", place])["warning"].as_str().unwrap().contains(&unreadable));
     node.json(&["backup", "rm", place, &unreadable]);
+
+    // A foreign file is no lock, and a change of the passphrase is pointed out.
+    fs::write(work.path().join("farfork-backup/locks/.DS_Store"), "").unwrap();
+    let passphrase = work.path().join("passphrase");
+    fs::write(&passphrase, "a passphrase of my own").unwrap();
+    let made = node.json(&["backup", place, "--keep", "1", "--passphrase-file", passphrase.to_str().unwrap()]);
+    assert!(made["warning"].to_string().contains("another passphrase"), "{made}");
 }
 
 #[test]
