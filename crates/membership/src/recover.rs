@@ -3,6 +3,7 @@
 //! The voter gets a new ID, and a new log with its state, in which all earlier members are revoked. The files are then installed
 //! as by a [repair](crate::repair), so a recovery can be interrupted and run again.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use consensus::recovery::Replayed;
@@ -92,4 +93,13 @@ impl Recovery {
             Ok(Admitted { certificate, root: authority.root_pem().to_owned(), sealed, seeds: Vec::new() })
         })
     }
+}
+
+/// Returns the nodes that are revoked according to the log of a stopped member.
+///
+/// # Errors
+/// Fails if the log is damaged or cannot be read.
+pub fn revoked_nodes(data: &DataDirectory) -> Result<BTreeSet<NodeId>, MemberFilesError> {
+    let log = Replayed::read(&Member::log(data)?)?;
+    Ok(log.map(|log| log.state.revoked).unwrap_or_default())
 }

@@ -39,6 +39,8 @@ pub enum UpError {
     DataLost { name: String, data: PathBuf, socket: PathBuf },
     #[error("the data of {names} is gone, and the other nodes of the cluster have no quorum")]
     QuorumLost { names: String, survivor: PathBuf, passphrase: PathBuf },
+    #[error("the cluster has revoked {names}, by a recovery or by `farfork node revoke`")]
+    Revoked { names: String, directory: PathBuf },
     #[error("`ip` not found; it is needed to give each node its own network namespace")]
     NoIp,
     #[error("`{command}` failed: {message}")]
@@ -86,6 +88,10 @@ impl CommandError for UpError {
                 "put the data back; if it is gone for good, see what `farfork cluster recover --data {} --ca-passphrase-file {}` can save",
                 shell_quote(survivor),
                 shell_quote(passphrase)
+            ),
+            Self::Revoked { directory, .. } => format!(
+                "for each of them, move everything but `store` out of {}/NODE/data; then repeat this command, which joins them again",
+                directory.display()
             ),
             Self::NoIp => "install iproute2, or run all nodes on the loopback interface with --no-namespaces".to_owned(),
             Self::Ip { .. } | Self::Namespace { .. } => {

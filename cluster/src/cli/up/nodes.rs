@@ -4,7 +4,7 @@
 //! namespaces ─▶ node-1 creates the cluster ─▶ members start ─▶ the others, one by one: token, join, start ─▶ all up and voting
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::Path;
@@ -12,6 +12,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::process::Pid;
+use types::NodeId;
 
 use super::error::UpError;
 use super::network::{self, Namespaces, in_namespace};
@@ -22,10 +23,12 @@ use super::{flags, guests};
 use crate::cli::error::CliError;
 use crate::cli::member;
 use crate::cli::progress::Progress;
+use ::node::DataDirectory;
 use api::client::{Client, ClientError, Target};
 use api::wire::Role;
 use api::wire::{Cpu, NodeRow, TokenRequest};
 use membership::files::is_member;
+use membership::recover::revoked_nodes;
 
 /// Timeout for each startup step. It is long because many nodes may share few CPUs.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
@@ -62,6 +65,8 @@ impl<'a> Nodes<'a> {
 
     /// Starts all nodes, and waits until the cluster reports them as up.
     pub(super) async fn bring_up(&mut self) -> Result<(), CliError> {
+        self.check_none_revoked()?;
+
         let count = self.state.nodes.len();
         let progress = Progress::start(format!("{count} nodes: network"));
         if self.state.running()? == 0 {
@@ -136,6 +141,29 @@ impl<'a> Nodes<'a> {
         let chosen = guests::choose(self.directory.path(), last).map(|range| range.to_string());
         self.why_offline = chosen.as_ref().err().cloned();
         self.state.guest_network = chosen.ok();
+    }
+
+    /// Fails if one stopped member has revoked others. After a recovery, those could form a second cluster with their old logs.
+    fn check_none_revoked(&self) -> Result<(), UpError> {
+        let mut stopped = Vec::new();
+        let mut revoked = BTreeSet::new();
+        for node in &self.state.nodes {
+            let path = self.directory.node_paths(node).data;
+            if node.runs()? || !is_member(&path) {
+                continue;
+            }
+
+            // A node whose files cannot be read reports that itself when it starts.
+            let Ok(data) = DataDirectory::open(&path) else { continue };
+            revoked.extend(revoked_nodes(&data).unwrap_or_default());
+            stopped.push((node.name.as_str(), NodeId::from_uuid(data.node())));
+        }
+
+        let names: Vec<&str> = stopped.into_iter().filter(|(_, id)| revoked.contains(id)).map(|(name, _)| name).collect();
+        if names.is_empty() {
+            return Ok(());
+        }
+        Err(UpError::Revoked { names: names.join(", "), directory: self.directory.path().to_owned() })
     }
 
     /// Gives a free port to each stopped node whose port another program has taken.

@@ -259,6 +259,30 @@ fn down_reports_the_machines_that_it_kills_or_loses() {
 }
 
 #[test]
+fn nodes_that_a_recovery_has_revoked_do_not_start_with_their_old_logs() {
+    let local = Local::new();
+    local.json(&["up", "--nodes", "2", "--no-namespaces"]);
+    local.json(&["down"]);
+
+    let mut recover = Command::new(PROGRAM);
+    recover.args(["cluster", "recover", "--yes", "--data"]).arg(local.path().join("node-1/data"));
+    recover.arg("--ca-passphrase-file").arg(local.path().join("ca-passphrase"));
+    let said = CliOutput::of(recover.output().unwrap());
+    assert_eq!(said.code, Some(0), "{said:?}");
+
+    let refused = local.run(&["up"]);
+    assert!(refused.code == Some(4) && refused.err.contains("has revoked node-2,"), "{refused:?}");
+
+    let data = local.path().join("node-2/data");
+    let aside = local.0.path().join("aside");
+    std::fs::rename(&data, &aside).unwrap();
+    std::fs::create_dir(&data).unwrap();
+    std::fs::rename(aside.join("store"), data.join("store")).unwrap();
+    local.json(&["up"]);
+    local.voter_ids(2);
+}
+
+#[test]
 fn long_path_is_the_only_complaint() {
     let directory = tempfile::tempdir().unwrap();
     let mut up = Command::new(PROGRAM);
