@@ -14,6 +14,7 @@ use api::ErrorCode;
 use api::wire::{ClusterEvent, Lifecycle};
 use catalog::Scope;
 use control::State;
+use control::apply::REMEMBERED;
 use control::catalog::names;
 use control::command::Command;
 use control::state::{HandoverStage, HistoryStep, Life, PauseStep, format};
@@ -24,7 +25,7 @@ use node::{MachineGuard, NodeError, Service};
 use storage::files::StoredFiles;
 use storage::import::{Importer, unused_key};
 use storage::paused::PausedImages;
-use storage::saved::SavedMachine;
+use storage::saved::{RecordedMachine, SavedMachine};
 use storage::volumes::{Volumes, recover_writes};
 use types::{Digest, FullName, MachineId, Name, Reason};
 use uuid::Uuid;
@@ -166,6 +167,10 @@ impl Saves {
         // This precedes the entry, since the process may exit at any step.
         let digest = saved.image.digest;
         update_preserved(member, move |preserved| _ = preserved.insert(id, digest)).await;
+        let recorded = RecordedMachine { saved: saved.clone(), at: state.time, recovered_by: state.recovered_by };
+        if let Err(error) = self.local.host().work(move |service| recorded.write(service.images().store())).await {
+            tracing::warn!(machine = %id, %error, "cannot keep a paused machine's record for a recovery");
+        }
 
         let text = serde_json::to_string(&saved.record).expect("a machine record serializes to JSON");
         let step = PauseStep::Add { copies: vec![member.node()], record: text.into() };
@@ -177,6 +182,43 @@ impl Saves {
 
         volumes.forget_written(id, &saved.record.terms).await;
         self.remove_note(id).await
+    }
+
+    /// Compares a recorded machine with an up-to-date state. If a recovery has lost its entry, it becomes a saved machine again.
+    pub(crate) async fn check_recorded(&self, state: &State, recorded: RecordedMachine) -> Result<(), OperationError> {
+        let member = self.local.member()?;
+        let saved = SavedMachine { was_moving: false, ..recorded.saved };
+        let id = saved.record.id;
+        let digest = saved.image.digest;
+        if saved.authority != member.authority_digest() {
+            return Ok(());
+        }
+
+        // A repair or a rejoin loses the list of the machines to resume.
+        if state.paused.get(&id).is_some_and(|paused| paused.image == saved.image) {
+            if saved.node != member.node() {
+                update_preserved(member, move |preserved| _ = preserved.insert(id, digest)).await;
+            }
+            return Ok(());
+        }
+
+        let may_be_lost = state.recovered_by != recorded.recovered_by
+            && self.local.store().entry(&saved.file()).is_some()
+            && SavedMachine::find(self.local.store(), id).is_none();
+        if may_be_lost {
+            // Once its key may have expired, nothing shows whether the log has had the entry, and the machine has run since.
+            if state.time - recorded.at < REMEMBERED {
+                self.local.host().work(move |service| saved.write(service.images().store())).await?;
+            } else {
+                self.supersede(&saved).await?;
+            }
+        }
+        self.forget_recorded(id, digest).await
+    }
+
+    /// Removes the note of a pause that is over.
+    pub(crate) async fn forget_recorded(&self, id: MachineId, image: Digest) -> Result<(), OperationError> {
+        Ok(self.local.host().work(move |service| RecordedMachine::remove(service.images().store(), id, image)).await?)
     }
 
     /// Lets any node resume a machine that was recorded.

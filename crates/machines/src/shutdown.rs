@@ -24,7 +24,7 @@ use membership::{LocalNode, Membership, OperationError};
 use node::MachineGuard;
 use node::registry::Machine;
 use parking_lot::Mutex;
-use storage::saved::SavedMachine;
+use storage::saved::{RecordedMachine, SavedMachine};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use types::{Digest, MachineId, NodeId};
@@ -368,6 +368,14 @@ impl Shutdown {
             }
         }
 
+        for recorded in RecordedMachine::all(self.local.store()) {
+            let id = recorded.saved.record.id;
+            let state = wait_for_registration(member).await;
+            if let Err(error) = self.saves.check_recorded(&state, recorded).await {
+                tracing::warn!(machine = %id, %error, "cannot compare a paused machine with the log; will retry at the next start");
+            }
+        }
+
         let this = &self;
         let mut delay = RESUME_DELAY_MIN;
         loop {
@@ -416,7 +424,7 @@ impl Shutdown {
         if member.read().await?.paused.get(&id).is_some_and(|paused| paused.image.digest == digest) {
             self.pauses.resume(id, &ResumeRequest::default()).await?;
         }
-        Ok(())
+        self.saves.forget_recorded(id, digest).await
     }
 }
 

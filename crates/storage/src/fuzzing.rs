@@ -4,7 +4,7 @@ use membership::directory::Entry;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::saved::SavedMachine;
+use crate::saved::{RecordedMachine, SavedMachine};
 use crate::volumes::lineage::Lineage;
 
 /// Decodes a note as each kind. One that is accepted can be written and read again.
@@ -12,6 +12,7 @@ pub fn note(bytes: &[u8]) {
     if let Some(saved) = decode::<SavedMachine>(bytes) {
         assert_eq!(control::catalog::names::paused_machine(&saved.file().name), Some(saved.record.id));
     }
+    decode::<RecordedMachine>(bytes);
     decode::<Lineage>(bytes);
     decode::<Vec<Entry>>(bytes);
 }

@@ -3,6 +3,7 @@
 //! While a machine has such a note, the catalog leaves its image alone, its volumes stay locked, and no node restores it from a
 //! checkpoint.
 
+use control::Tick;
 use control::catalog::names;
 use control::state::ImageKey;
 use node::NodeError;
@@ -13,6 +14,7 @@ use types::{Digest, FullName, MachineId, NodeId};
 use uuid::Uuid;
 
 const KIND: &str = "saved-machine-1";
+const RECORDED_KIND: &str = "recorded-machine-1";
 
 /// Everything that is needed to record a saved machine as paused.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -78,5 +80,41 @@ impl SavedMachine {
     /// If the store cannot be written.
     pub fn remove(store: &Store, id: MachineId) -> Result<(), NodeError> {
         Ok(store.notes().remove(KIND, id)?)
+    }
+}
+
+/// A saved machine that was proposed to the log. A recovery may continue from a voter that lacks the entry, so this note stays
+/// until the machine has resumed. It does not keep the image.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct RecordedMachine {
+    /// The machine.
+    pub saved: SavedMachine,
+    /// The cluster's time before the entry.
+    pub at: Tick,
+    /// The node of the cluster's last recovery before the entry.
+    pub recovered_by: Option<NodeId>,
+}
+
+impl RecordedMachine {
+    /// Lists the recorded machines, oldest first.
+    #[must_use]
+    pub fn all(store: &Store) -> Vec<Self> {
+        store.notes().all(RECORDED_KIND)
+    }
+
+    /// Writes the note durably. Blocks on the disk.
+    ///
+    /// # Errors
+    /// If the store cannot be written.
+    pub fn write(&self, store: &Store) -> Result<(), NodeError> {
+        Ok(store.notes().put(RECORDED_KIND, format!("{}.{}", self.saved.record.id, self.saved.image.digest), self)?)
+    }
+
+    /// Removes the note of the pause with this image. Blocks on the disk.
+    ///
+    /// # Errors
+    /// If the store cannot be written.
+    pub fn remove(store: &Store, id: MachineId, image: Digest) -> Result<(), NodeError> {
+        Ok(store.notes().remove(RECORDED_KIND, format!("{id}.{image}"))?)
     }
 }

@@ -141,6 +141,37 @@ fn real_store_that_rejoins_brings_back_its_machines_and_writes() {
     assert_eq!(sh(node, &ids(&node.json(&["fork", &template])["children"])[0], "cat /tmp/note"), "late");
 }
 
+#[test]
+fn real_machine_returns_whose_pause_the_recovered_voter_has_missed() {
+    let mut cluster = Cluster::unstarted("missed", 2);
+    cluster.node_args = vec!["--on-stop=preserve".to_owned()];
+    let mut cluster = cluster.joined(1);
+    cluster.node(0).json(&["node", "cordon", "node-0"]);
+    let machines = ids(&cluster.node(1).json(&["fork", "--guest", "probe", "--memory", "16MiB"])["children"]);
+
+    cluster.crash(0);
+    let data = cluster.directory(0).join("data");
+    let earlier = cluster.directory(0).join("earlier");
+    assert!(Command::new("cp").arg("-a").args([&data, &earlier]).status().unwrap().success());
+    cluster.start(0);
+    eventually("the worker has a quorum", || cluster.list(1, false).is_some());
+    cluster.signal(1, Signal::TERM);
+    cluster.wait(1);
+    assert_eq!(ids(&cluster.node(0).json(&["ls", "--paused"])["machines"]), machines);
+
+    cluster.crash(0);
+    fs::remove_dir_all(&data).unwrap();
+    fs::rename(&earlier, &data).unwrap();
+    let said = cluster.offline(0, &["cluster", "recover", "--yes"]);
+    assert_eq!(said.code, Some(0), "{said:?}");
+    cluster.start(0);
+    cluster.wait_for_nodes(1, 1);
+
+    keep_only_the_store(&cluster, 1);
+    cluster.add_node(1, false);
+    eventually("the machine is resumed", || cluster.node(1).machines() == machines);
+}
+
 fn fork(node: &Node, flags: &str) -> String {
     let arguments: Vec<&str> = ["fork", "base"].into_iter().chain(flags.split(' ')).collect();
     ids(&node.json(&arguments)["children"]).remove(0)
