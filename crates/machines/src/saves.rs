@@ -30,6 +30,7 @@ use storage::volumes::{Volumes, recover_writes};
 use types::{Digest, FullName, MachineId, Name, Reason};
 use uuid::Uuid;
 
+use crate::POLL_INTERVAL;
 use crate::error::HistoryError;
 use crate::history::Histories;
 use crate::locator::Locator;
@@ -90,7 +91,16 @@ impl Saves {
     pub(crate) async fn save(&self, guard: &MachineGuard) -> Result<SavedMachine, OperationError> {
         let id = guard.id();
         let image = self.local.machine(id)?.image;
-        self.local.until_settled(image).await?;
+        let ended = async {
+            while self.local.machine(id).is_ok_and(|machine| machine.is_live()) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            settled = self.local.until_settled(image) => settled?,
+            () = ended => {}
+        }
 
         // An abandoned move has left the machine stopped, and only the log may let it run again.
         if self.local.machine(id)?.lifecycle == Lifecycle::Moving {

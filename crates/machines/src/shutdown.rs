@@ -8,7 +8,7 @@
 //!
 //! Each wait for the cluster or for a guest gets only a share of the timeout, so that time remains for saving.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,13 +21,13 @@ use futures_util::{StreamExt, stream};
 use membership::capacity::Phase;
 use membership::directory::StopReport;
 use membership::{LocalNode, Membership, OperationError};
-use node::MachineGuard;
 use node::registry::Machine;
+use node::{MachineGuard, Service};
 use parking_lot::Mutex;
 use storage::saved::{RecordedMachine, SavedMachine};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
-use types::{Digest, MachineId, NodeId};
+use types::{Digest, MachineId, NodeId, Reason};
 
 use crate::POLL_INTERVAL;
 use crate::checkpoints::Checkpoints;
@@ -97,6 +97,7 @@ impl Shutdown {
         member.capacity.set_phase(Phase::Preserving);
         let stop = Stop::begin(member, timeout, StopReport::read(self.local.store()));
 
+        let running = self.machines_to_preserve();
         let finished = Notify::new();
         let preserving = async {
             tokio::select! {
@@ -109,9 +110,18 @@ impl Shutdown {
         };
         tokio::join!(preserving, self.report_progress(&stop, &finished));
 
-        let lost = self.unsaved_machines();
+        let mut lost = self.unsaved_machines();
         for id in &lost {
             tracing::warn!(machine = %id, "killing a machine that was neither moved nor paused");
+        }
+
+        // The registry's record of these losses ends with the process.
+        for id in running {
+            let exit = self.local.service().machines().known(id).and_then(|machine| machine.exit);
+            if let Some(exit) = exit.filter(|exit| exit.ended.reason == Reason::PageSourceLost) {
+                stop.failures.lock().insert(id, exit.ended.detail);
+                lost.push(id);
+            }
         }
         self.write_report(&stop, &lost, "its --preserve-timeout has passed").await;
 
@@ -208,7 +218,10 @@ impl Shutdown {
 
     /// Makes one attempt to preserve each machine.
     async fn preserve_each(&self, stop: &Stop<'_>) {
-        let ids = self.machines_to_preserve();
+        // A machine whose memory is still arriving may wait for a node that is down, and must not hold up the others.
+        let mut ids = self.machines_to_preserve();
+        let arriving = self.local.run_unlimited(arriving_machines).await.unwrap_or_default();
+        ids.sort_by_key(|id| arriving.contains(id));
         let concurrency = node::cores::scale(CONCURRENCY);
 
         // The syncs of all writers together get a quarter of the time.
@@ -487,6 +500,14 @@ async fn close(stop: &Stop<'_>) {
 
     wait_for_other_nodes(member, stop.began, stop.timeout).await;
     member.consensus.transfer_leadership().await;
+}
+
+fn arriving_machines(service: &Service) -> BTreeSet<MachineId> {
+    let mut machines = service.machines().all();
+    machines.retain(|machine| {
+        is_preserved(machine) && service.images().residency(machine.image).is_some_and(|residency| !residency.is_settled)
+    });
+    machines.iter().map(|machine| machine.forked.id).collect()
 }
 
 fn mib(bytes: u64) -> u32 {

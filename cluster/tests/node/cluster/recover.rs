@@ -72,7 +72,7 @@ fn real_cluster_continues_from_a_copy_of_one_voter_and_fences_the_old_members() 
 #[test]
 fn real_store_that_rejoins_brings_back_its_machines_and_writes() {
     let mut cluster = Cluster::unstarted("rejoin", 2);
-    cluster.node_args = vec![linux::cpu(), "--on-stop=preserve".to_owned()];
+    cluster.node_args = vec![linux::cpu(), "--on-stop=preserve".to_owned(), "--template-copies=2".to_owned()];
     let mut cluster = cluster.joined(1);
     let node = cluster.node(0);
     linux::provide(node, linux::BASE);

@@ -70,6 +70,7 @@ fn real_machines_leave_a_stopping_node_and_are_saved_without_a_quorum() {
 
     // Without a quorum, the machine is saved, and does not run until the voter is back.
     let saved = machines_on(&cluster, 2, "1");
+    in_time("its memory has arrived", || cluster.node(2).json(&["show", &saved[0]])["residency"]["is_settled"] == true);
     cluster.crash(0);
     cluster.signal(2, Signal::TERM);
     in_time("the node saves its machines", || cluster.node(2).log().contains("only on this node's disk"));
