@@ -272,7 +272,7 @@ for what in "$@"; do
         need_node node $NODE_TOOLS
         ;;
     sdks)
-        need_package chromium chromium
+        need_package chromium-headless-shell chromium-headless-shell
         need_harness harbor "harbor[e2b]==$HARBOR_VERSION"
         need_docker_clients
         ;;

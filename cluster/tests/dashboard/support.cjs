@@ -34,7 +34,8 @@ const children = async (...words) => (await cliJson(...words)).children.map((chi
 
 /** Starts Chromium and `farfork dashboard`. */
 async function start() {
-  const executablePath = execFileSync("sh", ["-c", "command -v chromium"], { encoding: "utf8" }).trim();
+  // The full browser would also draw a window with toolbars for each test.
+  const executablePath = execFileSync("sh", ["-c", "command -v chromium-headless-shell"], { encoding: "utf8" }).trim();
   const browser = await chromium.launch({ executablePath, args: FLAGS, chromiumSandbox: process.getuid() !== 0 });
   const proxy = spawn(FARFORK, ["dashboard", "--no-open"], { stdio: ["ignore", "pipe", "inherit"] });
   const [proxyUrl] = await once(createInterface(proxy.stdout), "line");
