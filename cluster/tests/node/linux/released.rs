@@ -198,5 +198,5 @@ fn assert_fourth_release_runs(node: &Node) {
     let results = node.cli(&["job", "results", job["id"].as_str().unwrap()]).out;
     assert_eq!(Some(results.lines().count() as u64), job["counts"]["succeeded"].as_u64(), "{results}");
     let records = node.http("GET", "/v1/records", b"").json();
-    assert!(records["records"]["docker/1/name/counter"].is_string(), "{records}");
+    assert!(records["records"]["docker/1/name/counter$"].is_string(), "{records}");
 }
