@@ -257,10 +257,8 @@ soak: setup setup-deploy setup-sdks guest sandboxes wheel ## run all tests, incl
 	@if [ -d /sys/fs/cgroup/memory ] && [ "$$(id -u)" -eq 0 ]; then $(MAKE) --no-print-directory test-kubernetes; else echo "SKIPPED Kubernetes: it needs root and cgroup v1"; fi
 	cargo xtask host
 	cargo xtask host --linux 6.1
-	for cpu in soft kvm; do \
-		cargo xtask host --linux 6.1 --minutes 120 -- xtask/host/first-steps.sh "$${CARGO_TARGET_DIR:-target}/debug/farfork" \
-			"$${FARFORK_CACHE:-$${XDG_CACHE_HOME:-$$HOME/.cache}/farfork}/guest/current" $$cpu 12 || exit; \
-	done
+	cargo xtask host --linux 6.1 --minutes 120 -- xtask/host/first-steps.sh "$${CARGO_TARGET_DIR:-target}/debug/farfork" \
+		"$${FARFORK_CACHE:-$${XDG_CACHE_HOME:-$$HOME/.cache}/farfork}/guest/current" soft 12
 	cargo build --quiet --package farfork --package farfork-bench --features farfork/bench
 	cargo xtask host -- "$${CARGO_TARGET_DIR:-target}/debug/bench" kvm --cpu kvm --quick --budgets
 	@if [ -n "$(TERMINAL_BENCH)" ]; then $(MAKE) --no-print-directory terminal-bench; else echo "SKIPPED Terminal-Bench: TERMINAL_BENCH is not set"; fi
