@@ -65,7 +65,9 @@ async fn stop(process: Arc<Process>, id: MachineId, cut: Cut) -> Outcome {
     let world = &process.world;
     if cut == Cut::InPause {
         for other in world.processes().into_iter().filter(|other| other.host != process.host) {
-            process.member.propose(None, Command::Cordon { node: other.node, is_cordoned: true }).await.map_err(text)?;
+            // Only a voter may cordon a node, and the first host always is one.
+            let cordon = Command::Cordon { node: other.node, is_cordoned: true };
+            world.process(0).run(|voter| async move { voter.member.propose(None, cordon).await.map_err(text) }).await?;
         }
     }
 
