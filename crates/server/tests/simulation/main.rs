@@ -213,7 +213,7 @@ mod finds {
 
     #[test]
     fn a_repair_that_deletes_paused_machines() {
-        assert_found(Bug::ForgetsRepairs, "was deleted as removed", 1);
+        assert_found(Bug::ForgetsRepairs, "was deleted as removed", 833_138_459);
     }
 
     #[test]
