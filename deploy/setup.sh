@@ -249,7 +249,8 @@ for what in "$@"; do
         need_package curl curl
         need_package jq jq
         need_registry
-        need_package buildah buildah
+        # Debian 13 only recommends netavark, without which its buildah cannot even pull.
+        need_package buildah buildah netavark
         need_package xz xz-utils
         need_package debugfs e2fsprogs
         need_package ps procps
