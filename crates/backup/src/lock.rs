@@ -29,7 +29,8 @@ pub(crate) struct Lock {
 impl Lock {
     /// Takes the lock. The caller must not hold it already: an earlier lock of the same holder counts as abandoned.
     pub(crate) fn take(bucket: &Arc<Bucket>, holder: &str) -> Result<Self, BackupError> {
-        let (key, renewed) = (format!("{DIRECTORY}/{holder}"), Arc::new(Mutex::new(SystemTime::now())));
+        let key = format!("{DIRECTORY}/{holder}");
+        let renewed = Arc::new(Mutex::new(SystemTime::now()));
         bucket.touch_file(&key)?;
         let (stop, stopped) = mpsc::channel();
         let (of, own, last) = (Arc::clone(bucket), key.clone(), Arc::clone(&renewed));

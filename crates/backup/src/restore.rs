@@ -194,7 +194,8 @@ impl Restore<'_> {
     /// Checks that the repository lists all data of an object, and stores the manifest of its image.
     async fn open(&self, item: &Item) -> Result<Arc<StoredImage>, OperationError> {
         let (key, images) = (key_of(item)?, item.images.clone());
-        let (repository, store) = (Arc::clone(self.repository), Arc::clone(self.store));
+        let repository = Arc::clone(self.repository);
+        let store = Arc::clone(self.store);
         blocking(move || {
             let hold = store.hold(&key.tenant).map_err(BucketError::from)?;
             repository.bucket.learn(&key.tenant, &[])?;

@@ -21,7 +21,7 @@ pub const TIME_ENTRY_INTERVAL: Duration = Duration::from_secs(5);
 pub const UNNEEDED_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a draining node keeps the only copy of an unneeded image. This covers the time from `AddImage` to `PutTemplate`.
 pub const UNNEEDED_TIMEOUT_DRAINING: Duration = Duration::from_secs(5);
-/// How long tasks leave room for a node's demand, unless the node repeats it.
+/// Lifetime of a node's demand for capacity, unless the node repeats it.
 pub const DEMAND_TERM: Duration = Duration::from_secs(3);
 
 /// The time and the load of the last heartbeat that the leader received from each node, and the node's last demand.

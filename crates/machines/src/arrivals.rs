@@ -12,7 +12,7 @@ use types::MachineId;
 
 use crate::POLL_INTERVAL;
 
-/// How long room is kept for a machine whose move has probably failed.
+/// Timeout for a machine to arrive, after which its reserved room is freed.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The reserved room of each expected machine.

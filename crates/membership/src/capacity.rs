@@ -35,7 +35,7 @@ use types::Epoch;
 
 use crate::{ClusterError, Membership};
 
-/// How long a request waits on a node for tasks to free capacity.
+/// Timeout of a request that waits on a node for tasks to free capacity.
 pub const ROOM_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval at which a waiting request checks the local replica for room.
 const ROOM_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -94,7 +94,7 @@ pub struct RoomRequest {
     pub each: Resources,
     /// The request's rank among those that wait.
     pub priority: Priority,
-    /// How long the request may wait for tasks to end.
+    /// Timeout for tasks to free the capacity.
     pub timeout: Duration,
 }
 

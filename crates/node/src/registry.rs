@@ -185,7 +185,9 @@ impl Registry {
         machine.is_claimed = false;
         machine.exit = Some(Exit { ended, at: identity::clock::wall(), console, console_dropped_bytes });
         machine.published = Arc::default();
-        let (claim_bytes, vcpus, is_task) = (machine.claim_bytes, machine.class.vcpu_count(), machine.purpose.is_task());
+        let claim_bytes = machine.claim_bytes;
+        let vcpus = machine.class.vcpu_count();
+        let is_task = machine.purpose.is_task();
         inner.running -= 1;
         if is_task {
             inner.tasks -= 1;

@@ -28,7 +28,7 @@ use crate::command::{Command, CommandResponse, Entry, Refusal};
 use crate::state::table::Set;
 use crate::state::{Hold, Holder, Image, ImageKey, Node, Outcome, Pools, Remembered, Replaced, Role, State, Task};
 
-/// How long the state keeps finished jobs, and the responses cached under idempotency keys that no node has had removed.
+/// Retention period of finished jobs, and of idempotency keys that no node removes earlier.
 pub const REMEMBERED: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long an image may have no complete copy before the tasks waiting for it fail. Equal to the term of a read lease.
 pub const STRANDED_TIMEOUT: Duration = crate::lease::TERM;
