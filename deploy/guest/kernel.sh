@@ -36,6 +36,9 @@ if [ -n "$missing" ]; then
     exit 1
 fi
 
+# Most of the time goes into parsing headers. Without warnings and their source locations, GCC generates the same code sooner.
+export KCFLAGS='-w -ftrack-macro-expansion=0'
+
 echo "guest: kernel: building (about 10 minutes on two cores)"
 if ! make --silent -j"$(nproc)" vmlinux bzImage >>"$log" 2>&1; then
     echo "error: the kernel does not build; the end of $log:" >&2
