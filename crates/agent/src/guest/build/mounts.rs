@@ -14,11 +14,13 @@ use crate::build::{DISK_STAGING, MEMORY_STAGING};
 #[derive(Default)]
 pub(in crate::guest) struct Mounts(Vec<Change>);
 
-/// The paths have no symbolic links, which the step could change.
+/// Each `PathBuf` is free of symbolic links, which the step could change.
 enum Change {
     /// A mount point, or a parent of one, that did not exist.
     Created(PathBuf),
     Mounted {
+        /// The mount point as the step names it.
+        target: String,
         path: PathBuf,
         is_read_only: bool,
     },
@@ -29,12 +31,13 @@ impl Mounts {
         let failed = |error: io::Error| context(&format!("mounting {target}"), error);
         let is_file = source.is_some_and(|source| Path::new(source).is_file());
         let path = self.prepare_mount_point(Path::new(target), is_file).map_err(failed)?;
+        self.check_hides_none(target, &path).map_err(failed)?;
 
         match source {
             Some(source) => mount_bind(source, target).map_err(|error| failed(error.into()))?,
             None => mount_new("tmpfs", target, "")?,
         }
-        self.0.push(Change::Mounted { path: path.clone(), is_read_only });
+        self.0.push(Change::Mounted { target: target.to_owned(), path: path.clone(), is_read_only });
         if is_read_only {
             remount(&path, MountFlags::RDONLY).map_err(failed)?;
         }
@@ -91,10 +94,25 @@ impl Mounts {
         Ok(())
     }
 
+    /// Fails if a mount at the real path `path` would hide an earlier one. The host sorts the mounts by their targets, but cannot
+    /// see where links lead. Of two mounts with the same target, the last one applies.
+    fn check_hides_none(&self, target: &str, path: &Path) -> io::Result<()> {
+        for change in &self.0 {
+            if let Change::Mounted { target: other_target, path: other_path, .. } = change
+                && other_path.starts_with(path)
+                && other_target != target
+            {
+                let message = format!("it would hide the mount at {other_target}; name the targets without symbolic links");
+                return Err(io::Error::other(message));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the mount that a directory is in, if that is read-only.
     fn read_only_mount_of(&self, directory: &Path) -> Option<PathBuf> {
         for change in self.0.iter().rev() {
-            if let Change::Mounted { path, is_read_only } = change
+            if let Change::Mounted { path, is_read_only, .. } = change
                 && directory.starts_with(path)
             {
                 return is_read_only.then(|| path.clone());
@@ -106,4 +124,34 @@ impl Mounts {
 
 fn remount(path: &Path, flags: MountFlags) -> io::Result<()> {
     Ok(mount_remount(path, MountFlags::BIND | flags, c"")?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn mount_that_would_hide_another_behind_a_link_is_refused() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().canonicalize().unwrap();
+        let at = |name: &str| format!("{}/{name}", root.display());
+        fs::create_dir_all(at("usr/lib/cache")).unwrap();
+        symlink("usr/lib", at("lib")).unwrap();
+
+        for (target, is_refused) in [
+            ("usr/lib", true),
+            ("usr/lib/cache", true),
+            ("lib/cache", false),
+            ("usr/lib/cache/inner", false),
+            ("usr/li", false),
+        ] {
+            let earlier = Change::Mounted { target: at("lib/cache"), path: root.join("usr/lib/cache"), is_read_only: false };
+
+            // The source does not exist, so nothing is mounted in any case.
+            let error = Mounts(vec![earlier]).mount(Some(&at("absent")), &at(target), false).unwrap_err();
+            assert_eq!(error.to_string().contains("would hide"), is_refused, "{target}: {error}");
+        }
+    }
 }
