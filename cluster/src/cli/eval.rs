@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use super::error::CliError;
 use super::guest::{self, GuestError};
 use super::names::machine;
-use super::output::{Output, print, printable};
+use super::output::{Output, print, printable, unless_closed};
 use super::{Context, INTERRUPTED};
 
 /// Maximum size of each output stream in a JSON result, in bytes.
@@ -99,7 +99,14 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         if sink.cut_bytes > 0 {
             fields.insert("cut_bytes".to_owned(), sink.cut_bytes.into());
         }
-        super::output::unless_closed(print(format!("{}\n", Value::Object(fields)).as_bytes()))?;
+
+        // An exception decides the exit code even if nobody reads it.
+        let printed = print(format!("{}\n", Value::Object(fields)).as_bytes());
+        if evaluated.ok {
+            printed?;
+        } else {
+            unless_closed(printed)?;
+        }
     } else {
         if let Some(value) = evaluated.value {
             print(format!("{value}\n").as_bytes())?;

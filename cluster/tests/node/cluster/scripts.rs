@@ -61,6 +61,8 @@ fn exit_code_0_means_that_everything_was_done() {
         ("job attach JOB", 141),
         ("job results JOB --files kept", 141),
         ("exec box -- echo a", 141),
+        ("eval box 1", 141),
+        ("eval box 1 --output json", 141),
         ("cluster token other", 141),
         ("cluster pool add workers", 141),
         ("user add ann --level read --tenant default", 141),
