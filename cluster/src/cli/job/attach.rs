@@ -200,18 +200,18 @@ impl Incomplete {
         self.cut.update(|count| count + usize::from(header.cut_bytes > 0));
     }
 
-    /// Says what is missing, and returns the number of such results.
+    /// Says what is missing, and returns the number of results that count as incomplete.
     pub(super) fn report(&self, allows_cuts: bool) -> usize {
         let lost = self.lost.get();
         if lost > 0 {
             eprintln!("{lost} results have no output: no reachable node has it");
         }
 
-        let cut = if allows_cuts { 0 } else { self.cut.get() };
+        let cut = self.cut.get();
         if cut > 0 {
             eprintln!("the output or files of {cut} results were cut off: raise --output-limit of `farfork run`");
         }
-        lost + cut
+        if allows_cuts { lost } else { lost + cut }
     }
 }
 

@@ -35,7 +35,6 @@ fn exit_code_0_means_that_everything_was_done() {
         ("job results JOB --results /dev/null", 5),
         ("run warm -n 1 --results /dev/null -- flood 2000000", 5),
         ("run {input} --input warm --results /dev/null -- flood 2000000", 5),
-        ("run warm -n 1 --output-limit 1KiB -- flood 2000", 0),
         ("fork absent -- true", 125),
         ("fork -- absent true", 125),
         ("branch absent -- true", 125),
@@ -45,6 +44,9 @@ fn exit_code_0_means_that_everything_was_done() {
         let said = run(node, &line.replace("JOB", &job));
         assert_eq!(said.code, Some(expected), "{line}: {said:?}");
     }
+
+    let limited = run(node, "run warm -n 1 --output-limit 1KiB -- flood 2000");
+    assert!(limited.code == Some(0) && limited.err.contains("were cut off"), "{limited:?}");
 
     for (line, expected) in [
         ("ls", 0),
