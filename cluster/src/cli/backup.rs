@@ -411,7 +411,8 @@ fn verify(repository: &Repository, source: &Source, passphrase: &PassphraseArgum
             let remedy = if rows.iter().all(|row| row.damaged.is_empty()) {
                 "check the passphrase if you gave one; a damaged manifest cannot be healed, so make a new backup"
             } else if is_marked {
-                "back up to this destination again, which heals all data that the cluster still has"
+                "back up to this destination again, which heals all data that the cluster still has; without a cluster, \
+                 `farfork backup prune SOURCE` rebuilds lost indexes"
             } else {
                 "the damage could not be marked: repeat this command with permission to write, and the next backup heals it"
             };

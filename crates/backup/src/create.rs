@@ -91,6 +91,8 @@ impl Creation<'_> {
     pub(crate) fn run(&self, request: &BackupRequest, passphrase: &Passphrase) -> Result<BackupAnswer, OperationError> {
         let repository = Repository::create(&request.to.url, &request.to.variables)?;
         let lock = repository.lock(&self.member.node().to_string())?;
+        repository.rebuild_indexes(&lock);
+
         let outcome = self.attempt(&repository, &lock, request.keep, passphrase);
         let Some(keep) = request.keep.filter(|_| outcome.as_ref().is_err_and(is_full)) else { return outcome };
 

@@ -208,6 +208,19 @@ impl Repository {
         marked.is_ok()
     }
 
+    /// Rebuilds the lost indexes of packs. After a failure, their data counts as lost, and the packs stay while a backup needs it.
+    pub(crate) fn rebuild_indexes(&self, _lock: &Lock) {
+        let rebuild = || -> Result<(), BucketError> {
+            for tenant in self.bucket.list_tenants()? {
+                self.bucket.rebuild_indexes(&tenant)?;
+            }
+            Ok(())
+        };
+        if let Err(error) = rebuild() {
+            tracing::warn!(%error, url = self.url(), "cannot rebuild the lost indexes of backups");
+        }
+    }
+
     /// Locks out other writers, and cleans up after those that were interrupted.
     pub(crate) fn lock(&self, holder: &str) -> Result<Lock, BackupError> {
         let lock = Lock::take(&self.bucket, holder)?;
@@ -215,7 +228,7 @@ impl Repository {
         Ok(lock)
     }
 
-    /// Like [`Self::lock`], for a process other than a node.
+    /// Like [`Self::lock`], for a process other than a node. Also rebuilds lost indexes.
     pub(crate) fn lock_for_command(&self) -> Result<Lock, BackupError> {
         if self.listing()?.is_empty() && self.bucket.list_tenants()?.is_empty() {
             return Err(BackupError::Empty(self.url.clone()));
@@ -230,6 +243,8 @@ impl Repository {
         {
             return Err(BackupError::OtherOwner { uid: directory.uid() });
         }
+
+        self.rebuild_indexes(&lock);
         Ok(lock)
     }
 

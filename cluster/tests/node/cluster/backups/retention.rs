@@ -88,6 +88,18 @@ fn real_next_backup_heals_every_kind_of_damage() {
         node.json(&["backup", "verify", place]);
         assert_eq!(in_packs(place, "").len(), 2, "only a pack and its index remain: {:?}", in_packs(place, ""));
     }
+
+    // An index comes back from its pack, even if the cluster no longer has the data.
+    let work = tempfile::tempdir().unwrap();
+    let place = work.path().to_str().unwrap();
+    back_up(node, place);
+    node.json(&["volume", "rm", "data"]);
+    for repair in [&["backup", "prune", place][..], &["backup", place]] {
+        Damage::IndexDeleted.apply(&in_packs(place, ".pack")[0]);
+        refused(node, &["backup", "verify", place], "cannot be restored completely");
+        node.json(repair);
+        node.json(&["backup", "verify", place]);
+    }
 }
 
 #[test]
