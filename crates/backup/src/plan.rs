@@ -22,6 +22,8 @@ use crate::{Repository, machine_record};
 
 pub(crate) const IS_RUNNING: &str = "it is running";
 const NAME_IS_TAKEN: &str = "the cluster has another one of this name";
+const KEEPS_ITS_ID: &str = "the cluster still has this machine, and a restored one keeps its ID even under another name; \
+    to have both versions, restore it into another cluster";
 
 /// The decision about one object.
 pub(crate) enum Plan<'a> {
@@ -29,8 +31,8 @@ pub(crate) enum Plan<'a> {
     Unchanged,
     /// It is not restored, for this reason.
     Skip(&'static str),
-    /// Another machine has this name, so neither the machine nor its checkpoints are restored.
-    NameTaken(MachineId, String),
+    /// Neither this machine nor its checkpoints are restored, for this reason.
+    SkipMachine(MachineId, String),
     Apply(Change<'a>),
 }
 
@@ -169,13 +171,19 @@ impl<'a> Planner<'a> {
         let listed = state.paused.get(&id);
         let wanted_name = machine_record::name(record);
         match listed {
-            Some(paused) if paused.image != key => return Ok(Plan::Skip("it has run since the backup")),
-            Some(paused) if self.is_renamed && machine_record::name(&paused.record) != wanted_name => {
-                return Ok(Plan::Skip("the cluster has it under another name"));
+            Some(paused) if self.is_renamed && (paused.image != key || machine_record::name(&paused.record) != wanted_name) => {
+                return Ok(Plan::SkipMachine(id, KEEPS_ITS_ID.to_owned()));
             }
+            Some(paused) if paused.image != key => return Ok(Plan::Skip("it has run since the backup")),
             Some(paused) if self.takes_over && machine_record::is_held(&paused.record) => {}
             Some(_) => return Ok(self.copy_if_lost(state, &key, names::paused(id, &key))),
-            None if self.services.locator.find(id, None).await?.is_some() => return Ok(Plan::Skip(IS_RUNNING)),
+            None if self.services.locator.find(id, None).await?.is_some() => {
+                return Ok(if self.is_renamed {
+                    Plan::SkipMachine(id, KEEPS_ITS_ID.to_owned())
+                } else {
+                    Plan::Skip(IS_RUNNING)
+                });
+            }
             None if !self.is_named && self.services.local.machine(id).is_ok() => {
                 return Ok(Plan::Skip("it has run and ended since the backup; to restore it again, name it"));
             }
@@ -196,7 +204,10 @@ impl<'a> Planner<'a> {
             None => None,
             Some(name) => match self.services.locator.names().reserve(&key.tenant, &name).await {
                 Ok(reservation) => Some(reservation),
-                Err(error) if error.api_code() == ErrorCode::NameTaken => return Ok(Plan::NameTaken(id, name.clone())),
+                Err(error) if error.api_code() == ErrorCode::NameTaken => {
+                    let reason = format!("another machine is named {name}; give this one a free name with --only and --as");
+                    return Ok(Plan::SkipMachine(id, reason));
+                }
                 Err(error) => return Err(error),
             },
         };

@@ -70,9 +70,9 @@ impl Restore<'_> {
                     continue;
                 }
                 Ok(Plan::Skip(reason)) => Ok(Outcome::Skipped(reason.to_owned())),
-                Ok(Plan::NameTaken(id, name)) => {
+                Ok(Plan::SkipMachine(id, reason)) => {
                     refused_machines.insert(id);
-                    Ok(Outcome::Skipped(format!("another machine is named {name}; restore this one with --only and --as")))
+                    Ok(Outcome::Skipped(reason))
                 }
                 Err(error) => Err(error),
             };

@@ -25,6 +25,17 @@ fn real_restore_can_be_rehearsed_and_gives_other_names() {
     let listed = node.cli(&["backup", "ls", place, "--backup", id.as_str().unwrap()]).out;
     assert!(listed.lines().any(|line| line.contains(&machine) && line.contains("work")), "{listed}");
 
+    // A machine cannot stand beside its original.
+    let assert_original_is_in_the_way = || {
+        let answer = restore(5, &["--only=work", "--as=copy"]);
+        assert!(answer["skipped"][0]["cause"].to_string().contains("keeps its ID"), "{answer}");
+    };
+    assert_original_is_in_the_way();
+    node.json(&["resume", "work"]);
+    assert_original_is_in_the_way();
+    node.json(&["pause", "work"]);
+    assert_original_is_in_the_way();
+
     // A dry run changes nothing, and has the result of the restore.
     node.json(&["user", "rm", "ann"]);
     node.json(&["volume", "rm", "data"]);
