@@ -227,7 +227,7 @@ impl Restore<'_> {
             Ok(Outcome::Unchanged) => answer.unchanged += 1,
             Ok(Outcome::Skipped(reason)) => {
                 answer.skipped.push(item.problem(reason));
-                answer.named_skipped += u64::from(self.selection.is_named(item));
+                answer.named_skipped += u64::from(self.selection.is_required(item));
             }
             Err(error) => {
                 let is_down = matches!(error.downcast_ref(), Some(BackupError::Bucket(BucketError::Unavailable { .. })));

@@ -34,6 +34,8 @@ pub(crate) struct Selection {
     pub(crate) objects: Vec<Object>,
     /// The kinds and names of the objects that the request has named.
     named: BTreeSet<(Kind, String)>,
+    /// The volumes that named machines write to. A machine resumes only with the backup's version of them.
+    written_volumes: HashSet<String>,
     /// The objects that would have been chosen, but that the backup lacks wholly or in part.
     pub(crate) gaps: Vec<BackupProblem>,
 }
@@ -71,9 +73,9 @@ impl Filter<'_> {
             named.extend(matching.into_iter().map(|(kind, name)| (kind, name.clone())));
         }
 
+        let mut needs = Needs::default();
         if !self.only.is_empty() {
             let is_named = |kind: Kind, name: &str| named.contains(&(kind, name.to_owned()));
-            let mut needs = Needs::default();
             for object in objects.iter().filter(|object| is_named(object.item.kind, &object.item.name)) {
                 needs.add(object);
             }
@@ -90,7 +92,7 @@ impl Filter<'_> {
         }
 
         let problem = |gap: Gap| BackupProblem { kind: gap.kind.to_string(), name: gap.name, cause: gap.cause };
-        Ok(Selection { objects, named, gaps: gaps.into_iter().map(problem).collect() })
+        Ok(Selection { objects, named, written_volumes: needs.volumes, gaps: gaps.into_iter().map(problem).collect() })
     }
 
     /// Returns whether a user's text names an object or its machine.
@@ -112,9 +114,10 @@ impl Filter<'_> {
 }
 
 impl Selection {
-    /// Returns whether the request has named an object.
-    pub(crate) fn is_named(&self, item: &Item) -> bool {
-        self.named.contains(&(item.kind, item.name.clone()))
+    /// Returns whether the request has named an object, or a machine that cannot resume without it.
+    pub(crate) fn is_required(&self, item: &Item) -> bool {
+        let is_written = item.kind == Kind::Volume && self.written_volumes.contains(&item.name);
+        is_written || self.named.contains(&(item.kind, item.name.clone()))
     }
 
     /// Gives another name to the one template, volume or paused machine that the request has named.
@@ -236,7 +239,9 @@ mod tests {
         let objects = vec![volume("other"), volume("data"), machine];
 
         let filter = Filter { tenant: None, only: &[id.to_string()], machines: &Machines::new() };
-        assert_eq!(filter.select(objects.clone(), Vec::new()).unwrap().objects, objects[1..]);
+        let selection = filter.select(objects.clone(), Vec::new()).unwrap();
+        assert_eq!(selection.objects, objects[1..]);
+        assert!(selection.is_required(&objects[1].item) && !selection.is_required(&objects[0].item));
     }
 
     #[test]

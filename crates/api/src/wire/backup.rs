@@ -135,7 +135,7 @@ pub struct RestoreAnswer {
     /// The objects that `restored` counts.
     #[serde(default)]
     pub objects: Vec<RestoredObject>,
-    /// Number of the objects in `skipped` that `only` has named.
+    /// Number of the objects in `skipped` that `only` has named, or that a machine it has named writes to.
     #[serde(default)]
     pub named_skipped: u64,
     /// Whether this is the result of a dry run, which has changed nothing.
