@@ -86,11 +86,10 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     let progress = Progress::start("copying".to_owned());
     match (arguments.from, arguments.to) {
         (Location::Local(from), Location::Guest { id, path }) => {
-            let skipped = put(&from, &id, path, context).await?;
+            let notes = put(&from, &id, path, context).await?;
             drop(progress);
-            for file in skipped {
-                let file = output::one_line(&file.display().to_string());
-                eprintln!("skipped {file}: it is a socket, a pipe or a device");
+            for note in notes {
+                eprintln!("{}", output::one_line(&note));
             }
         }
         (Location::Guest { id, path }, Location::Local(to)) => {
@@ -107,8 +106,8 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     Ok(types::ExitCode::Ok.into())
 }
 
-/// Copies into a machine, and returns the files that were skipped.
-async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<Vec<PathBuf>, CliError> {
+/// Copies into a machine, and returns notes for the user about skipped files and a replaced link.
+async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<Vec<String>, CliError> {
     let input = |source| CliError::Input { file: from.to_owned(), source };
     if from.exists() && !from.is_file() && !from.is_dir() {
         return Err(CliError::Usage {
@@ -119,7 +118,14 @@ async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<V
     let (source, name) = source_of(from).map_err(input)?;
     let mut guest = guest::connect(id, context).await?;
     let is_directory = source.is_dir();
-    let (path, name) = renamed(&mut guest, &path, is_directory).await?.unwrap_or((path, name));
+
+    let mut notes = Vec::new();
+    let copy = renamed(&mut guest, &path, is_directory).await?;
+    if !is_directory && copy.as_ref().is_some_and(|copy| copy.is_link) {
+        notes.push(format!("note: replaced the symbolic link {path}; its target is unchanged"));
+    }
+    let (path, name) = copy.map_or((path, name), |copy| (copy.directory, copy.name));
+
     guest.sender.send(&ToAgent::Put { path: path.clone() }).await?;
     let midway = |error: CliError| failed_midway(error, is_directory);
     let (sender, mut pieces) = mpsc::channel(CHUNKS_BUFFERED);
@@ -136,9 +142,14 @@ async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<V
     let packed = packing.await.map_err(io::Error::other).and_then(|packed| packed);
     guest.sender.send(&ToAgent::DataEnd).await.map_err(|error| midway(error.into()))?;
     let answer = guest.receiver.receive().await;
-    let skipped = packed.map_err(input).map_err(midway)?;
+    let skipped: Vec<PathBuf> = packed.map_err(input).map_err(midway)?;
     match answer {
-        Ok(FromAgent::Done) => Ok(skipped),
+        Ok(FromAgent::Done) => {
+            for file in skipped {
+                notes.push(format!("skipped {}: it is a socket, a pipe or a device", file.display()));
+            }
+            Ok(notes)
+        }
         Ok(_) => Err(midway(GuestError::Unexpected.into())),
         // The agent sends this text for every destination that is not a directory.
         Err(GuestError::Failed(mut failed)) if failed.message == format!("directory {path} not found in the guest") => {
@@ -156,8 +167,16 @@ async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<V
     }
 }
 
-/// Returns the directory and the name of the copy, if `path` names the copy itself and not the directory that receives it.
-async fn renamed(guest: &mut guest::Guest, path: &str, is_directory: bool) -> Result<Option<(String, PathBuf)>, GuestError> {
+/// The place of a copy in a machine.
+struct Renamed {
+    directory: String,
+    name: PathBuf,
+    /// Whether a symbolic link has that name now.
+    is_link: bool,
+}
+
+/// Returns the place of the copy, if `path` names the copy itself and not the directory that receives it.
+async fn renamed(guest: &mut guest::Guest, path: &str, is_directory: bool) -> Result<Option<Renamed>, GuestError> {
     let Some((directory, name)) = path.rsplit_once('/').filter(|(_, name)| !["", ".", ".."].contains(name)) else {
         return Ok(None);
     };
@@ -167,7 +186,9 @@ async fn renamed(guest: &mut guest::Guest, path: &str, is_directory: bool) -> Re
     }
     let order = FileOrder { user: None, path: path.to_owned(), operation: FileOperation::Describe };
     guest.sender.send(&ToAgent::File(order)).await?;
-    let is_copy = match guest.receiver.receive().await {
+    let described = guest.receiver.receive().await;
+    let is_link = matches!(&described, Ok(FromAgent::File(entry)) if entry.target.is_some());
+    let is_copy = match described {
         // Only a dangling link is described as a link.
         Ok(FromAgent::File(entry)) if entry.mode & TYPE_MASK == SYMLINK => true,
         Ok(FromAgent::File(entry)) => entry.mode & TYPE_MASK == REGULAR && !is_directory,
@@ -175,7 +196,9 @@ async fn renamed(guest: &mut guest::Guest, path: &str, is_directory: bool) -> Re
         Ok(_) => return Err(GuestError::Unexpected),
         Err(error) => return Err(error),
     };
-    Ok(is_copy.then(|| (if directory.is_empty() { "/" } else { directory }.to_owned(), name.into())))
+
+    let directory = if directory.is_empty() { "/" } else { directory };
+    Ok(is_copy.then(|| Renamed { directory: directory.to_owned(), name: name.into(), is_link }))
 }
 
 /// Returns the error for a copy that has started. Files are replaced one by one, so a directory may be partly copied.

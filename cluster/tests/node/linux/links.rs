@@ -32,6 +32,7 @@ pub(super) fn check_links(node: &Node, machine: &str) {
     ] {
         let said = node.cli(&["cp", &here(from), &there(to)]);
         assert_eq!(said.code, Some(0), "{from} to {to}: {said:?}");
+        assert_eq!(said.err.contains("replaced the symbolic link"), copy.starts_with("/links/"), "{from} to {to}: {said:?}");
         assert_eq!(sh(node, machine, &format!("test ! -L {copy} && cat {copy}")), "new", "{from} to {to}");
     }
 
