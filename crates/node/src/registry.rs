@@ -130,9 +130,9 @@ impl Registry {
     /// Claims a running machine, which gives the caller the exclusive right and the duty to kill or reap it.
     ///
     /// # Errors
-    /// [`NodeError`] if the machine is unknown, has ended or is already claimed.
+    /// [`NodeError`] if the machine is unknown, has ended, is already claimed or is taking the ID of another.
     pub fn claim(&self, id: MachineId) -> Result<MachineId, NodeError> {
-        self.lock().live(id)?.is_claimed = true;
+        self.lock().claimable(id)?.is_claimed = true;
         Ok(id)
     }
 
@@ -144,7 +144,7 @@ impl Registry {
             return Err(InvalidTransition { state: machine.lifecycle, step: Step::End }.into());
         }
 
-        let machine = inner.live(id)?;
+        let machine = inner.claimable(id)?;
         machine.is_claimed = true;
         machine.is_killed_on_request = true;
         Ok(id)
@@ -387,6 +387,14 @@ impl Inner {
             return Err(self.ended_error(id));
         }
         self.machines.get_mut(&id).ok_or_else(|| unknown(id))
+    }
+
+    fn claimable(&mut self, id: MachineId) -> Result<&mut Machine, NodeError> {
+        let machine = self.live(id)?;
+        if machine.is_successor {
+            return Err(InvalidTransition { state: machine.lifecycle, step: Step::End }.into());
+        }
+        Ok(machine)
     }
 
     fn machine_of(&self, given: &str, tenant: Option<&Tenant>) -> Result<MachineId, NodeError> {

@@ -70,6 +70,8 @@ pub struct Machine {
     pub is_claimed: bool,
     /// Whether a client has asked for the kill, so that no earlier state of the machine may continue.
     pub is_killed_on_request: bool,
+    /// Whether the machine is about to take the ID of another, which is being killed. It cannot be claimed meanwhile.
+    pub is_successor: bool,
     /// The machine's exit, once it has exited or was killed.
     pub exit: Option<Exit>,
 }

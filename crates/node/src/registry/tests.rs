@@ -41,6 +41,7 @@ fn machine(id: MachineId) -> Machine {
         is_stopped: false,
         is_claimed: false,
         is_killed_on_request: false,
+        is_successor: false,
         exit: None,
     }
 }

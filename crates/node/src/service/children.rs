@@ -248,6 +248,7 @@ impl Machines {
             is_stopped: false,
             is_claimed: false,
             is_killed_on_request: false,
+            is_successor: false,
             exit: None,
         });
         if let Some(ended) = early_end

@@ -9,8 +9,8 @@ use types::{ImageId, MachineId, Reason, Tenant};
 use uuid::Uuid;
 use vm::class::Devices;
 
-use super::Service;
 use super::machines::Machines;
+use super::{OnDrop, Service};
 use crate::engine::{EngineError, ErrorKind};
 use crate::error::NodeError;
 use crate::guest::identity::{self, Fork};
@@ -198,7 +198,11 @@ impl Service {
         recorded: Arc<[Effect]>,
     ) -> Result<(), NodeError> {
         let id = old.forked.id;
-        self.machines.registry.running_machine(successor)?;
+
+        // Once the machine is killed, the loss of its successor would leave neither.
+        self.machines.registry.hold_successor(successor)?;
+        let _hold = OnDrop(|| self.machines.registry.release_successor(successor));
+
         if self.leave(guard) == Some(Reason::Killed) && old.is_live() {
             return Err(NodeError::Ended { id: id.to_string(), reason: Reason::Killed, detail: "killed meanwhile".to_owned() });
         }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use api::wire::Lifecycle;
+use api::wire::{EventKind, Lifecycle};
 use futures_util::FutureExt;
 use types::{FullName, MachineId, MemorySize, Name, Reason};
 use vm::Class;
@@ -195,4 +195,52 @@ fn kill_of_all_reports_a_machine_that_is_being_handed_over() {
     let (killed, failures) = service.machines().kill(&[], true, None).unwrap();
     assert_eq!(killed, [children[1].id]);
     assert!(matches!(failures.as_slice(), [(_, NodeError::Transition(_))]), "{failures:?}");
+}
+
+#[test]
+fn child_cannot_be_killed_while_its_adoption_kills_the_parent() {
+    let (service, _data) = service("");
+    let machines = service.machines();
+    let children = fork(&service, probe(), 2).unwrap().children;
+    let parent = machines.known(children[0].id).unwrap();
+    let child = machines.known(children[1].id).unwrap();
+    let child_id = child.forked.id;
+    let guard = machines.guard(parent.forked.id).now_or_never().unwrap();
+    let event = crate::history::event(EventKind::Adopt, guard.id(), None);
+
+    // The adoption waits for the holder of this claim to kill the parent.
+    machines.registry.claim(guard.id()).unwrap();
+    let killed = std::thread::scope(|scope| {
+        let adopting = scope.spawn(|| service.adopt(&guard, &parent, &child, None, event));
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while machines.known(child_id).unwrap().lifecycle != Lifecycle::Replacing && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(1));
+        }
+
+        let killed = [machines.registry.claim_on_request(child_id), machines.registry.claim(child_id)];
+        machines.end_claimed(guard.id(), "killed on request").unwrap();
+        adopting.join().unwrap().unwrap_err();
+        killed
+    });
+    assert!(killed.iter().all(|outcome| matches!(outcome, Err(NodeError::Transition(_)))), "{killed:?}");
+
+    // The adoption has failed, so the child is an ordinary machine again.
+    machines.kill_one(child_id).unwrap();
+}
+
+#[test]
+fn machine_outlives_a_successor_that_another_operation_has_taken() {
+    let (service, _data) = service("");
+    let machines = service.machines();
+    let children = fork(&service, probe(), 2).unwrap().children;
+    let old = machines.known(children[0].id).unwrap();
+    let guard = machines.guard(old.forked.id).now_or_never().unwrap();
+
+    // A stop or a drain sees the successor of a rollback as an ordinary machine.
+    let successor = machines.guard(children[1].id).now_or_never().unwrap();
+    let _moving = service.begin(&successor, Step::Move).unwrap();
+
+    let history = crate::history::of_fork(guard.id(), None);
+    service.take_over(&guard, &old, successor.id(), history).unwrap_err();
+    assert!(machines.known(guard.id()).is_some_and(|machine| machine.is_live()));
 }
