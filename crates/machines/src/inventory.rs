@@ -14,13 +14,13 @@ use membership::background::run_to_completion;
 use membership::directory::DirectoryRequest;
 use membership::peers::{self, CallError, TRANSFER_TIMEOUT};
 use membership::{LocalNode, Membership, OperationError};
-use node::service::{Service, check_count};
+use node::service::{Outcome, Service, batch_outcome, check_count};
 use node::settings::lifetime;
 use node::view::{failure, machine, machine_answer};
-use node::{MachineGuard, registry};
+use node::{MachineGuard, NodeError, registry};
 use parking_lot::Mutex;
 use tenants::secrets::SecretStore;
-use types::{ImageId, MachineId, NodeId};
+use types::{ImageId, MachineId, NodeId, Tenant};
 
 use crate::checkpoints::Checkpoints;
 use crate::error::HistoryError;
@@ -219,13 +219,8 @@ impl Machines {
 
     async fn kill_here(&self, caller: &Caller, request: KillRequest) -> Result<KillAnswer, OperationError> {
         let tenant = caller.tenant().cloned();
-        let (killed, failures) = self
-            .local
-            .host()
-            .run_mutating(move |service| service.machines().kill(&request.ids, request.all, tenant.as_ref()))
-            .await?;
-        let failures = failures.into_iter().map(|(id, error)| failure(id, &error)).collect();
-        Ok(KillAnswer { killed, failures })
+        let killing = self.local.host().run_mutating(move |service| kill_selected(service, &request, tenant.as_ref()));
+        Ok(killing.await?)
     }
 
     /// Describes a machine, with its resource usage and console output.
@@ -464,6 +459,42 @@ async fn list_elsewhere(member: &Membership, caller: &Caller, query: &MachinesQu
     let is_wanted = |machine: &Machine| query.wants(machine) && !listed.contains(&machine.id);
     answer.machines.extend(lost.into_iter().map(|entry| entry.machine).filter(is_wanted));
     has_more
+}
+
+/// Kills the machines of this node that a request selects. Fails with the first error if none was killed.
+fn kill_selected(service: &Service, request: &KillRequest, tenant: Option<&Tenant>) -> Result<KillAnswer, NodeError> {
+    let (killed, failures) = match (request.ids.as_slice(), request.all) {
+        ([], false) => return Err(NodeError::NothingNamed),
+        ([], true) => {
+            let (killed, failures) = service.machines().kill_running(tenant);
+            (killed, failures.into_iter().map(|(id, error)| (id.to_string(), error)).collect::<Vec<_>>())
+        }
+        (_, true) => return Err(NodeError::IdsAndAll),
+        (selectors, false) => {
+            check_count(selectors.len() as u64)?;
+            kill_each(service, selectors, tenant)
+        }
+    };
+
+    let (killed, failures) = batch_outcome(killed, failures)?;
+    Ok(KillAnswer { killed, failures: failures.into_iter().map(|(given, error)| failure(given, &error)).collect() })
+}
+
+/// Kills machines of this node by their IDs or ID suffixes. A failure repeats the client's text.
+fn kill_each(service: &Service, selectors: &[String], tenant: Option<&Tenant>) -> Outcome<MachineId, String> {
+    let lookups: Vec<_> = selectors.iter().map(|given| service.machines().id_of(given, tenant)).collect();
+    let ids: Vec<MachineId> = lookups.iter().flatten().copied().collect();
+    let mut outcomes = service.machines().kill(&ids).into_iter();
+
+    let mut killed = Vec::new();
+    let mut failures = Vec::new();
+    for (given, lookup) in selectors.iter().zip(lookups) {
+        match lookup.and_then(|_| outcomes.next().expect("each ID has an outcome")) {
+            Ok(id) => killed.push(id),
+            Err(error) => failures.push((given.clone(), error)),
+        }
+    }
+    (killed, failures)
 }
 
 fn extend(answer: &mut KillAnswer, more: KillAnswer) {

@@ -103,7 +103,7 @@ impl Forks {
                     answer.children.push(child);
                     continue;
                 };
-                self.kill_children(vec![child.id.to_string()], "their variables cannot be set").await;
+                self.kill_children(vec![child.id], "their variables cannot be set").await;
                 answer.failures.push(error.of(child.id.to_string()));
                 first_error.get_or_insert(error);
             }

@@ -42,6 +42,7 @@ impl Forks {
         let mut spec = spec_of(request)?;
         if !spec.settings.wanted_volumes().is_empty() {
             spec.settings.check_writers(spec.count)?;
+            Box::pin(self.quotas.admit_writer(&spec)).await?;
             Box::pin(self.volumes.local_volumes()?.open(&mut spec.settings)).await?;
         }
         self.run_first_steps(&steps, self.reserve_and_start(spec).await?).await
@@ -86,11 +87,12 @@ impl Forks {
         })
     }
 
-    pub(super) async fn kill_children(&self, ids: Vec<String>, why: &str) {
+    pub(super) async fn kill_children(&self, ids: Vec<MachineId>, why: &str) {
         let children = ids.len();
         // A child that has already exited does not keep the others from being killed.
-        let killed = self.local.host().run_mutating(move |service| service.machines().kill(&ids, false, None)).await;
-        tracing::warn!(children, is_ended = killed.is_ok(), "killing children: {why}");
+        let killed = self.local.host().run_mutating(move |service| Ok(service.machines().kill(&ids))).await;
+        let is_ended = killed.is_ok_and(|outcomes| outcomes.iter().any(Result::is_ok));
+        tracing::warn!(children, is_ended, "killing children: {why}");
     }
 
     /// The fast path: starts one child of a fully resident image under the capacity lease, without contacting another node.
@@ -212,8 +214,8 @@ fn room_for_successor(memory_bytes: u64) -> RoomRequest {
     RoomRequest { count: 1, each, priority: Priority::Urgent, timeout: ROOM_TIMEOUT }
 }
 
-fn ids_of(answer: &ForkAnswer) -> Vec<String> {
-    answer.children.iter().map(|child| child.id.to_string()).collect()
+fn ids_of(answer: &ForkAnswer) -> Vec<MachineId> {
+    answer.children.iter().map(|child| child.id).collect()
 }
 
 /// Records in a response which node its children run on.

@@ -90,7 +90,7 @@ impl Forks {
         let member = self.local.member()?;
         for child in &answer.children {
             let Some(node) = child.node.filter(|node| *node != member.node()) else {
-                self.kill_children(vec![child.id.to_string()], "the client has disconnected").await;
+                self.kill_children(vec![child.id], "the client has disconnected").await;
                 continue;
             };
             if let Err(error) = member.call(node, &peers::kill_one(child.id), member.timing.stretch(REQUEST_TIMEOUT)).await {

@@ -1,5 +1,6 @@
 //! Machines of this node, running and ended.
 
+use std::collections::HashMap;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -17,7 +18,7 @@ use vm::class::Devices;
 use super::idle::Activity;
 use super::images::residency_of;
 use super::memory::Accounts;
-use super::{OnDrop, Outcome, batch_outcome, check_count, in_parallel};
+use super::{OnDrop, Outcome, batch_outcome, in_parallel};
 use crate::engine::{Ended, Engine, EngineError, ErrorKind, Residency, Usage};
 use crate::error::NodeError;
 use crate::metrics;
@@ -57,8 +58,8 @@ pub struct MachineView {
     pub residency: Option<Residency>,
 }
 
-/// The result of [`Machines::kill`]: the killed machines, and the IDs of those that could not be killed.
-pub type Killed = Outcome<MachineId, String>;
+/// The killed machines, and those that could not be killed.
+pub type Killed = Outcome<MachineId, MachineId>;
 
 impl Machine {
     /// Returns whether the guest has an agent that is not ready yet.
@@ -114,38 +115,34 @@ impl Machines {
         }
     }
 
-    /// Kills the machines with these IDs, or all machines, optionally within one tenant.
-    ///
-    /// # Errors
-    /// [`NodeError`] if the selection is invalid, or the first ID's error if no machine could be killed.
-    pub fn kill(&self, ids: &[String], all: bool, tenant: Option<&Tenant>) -> Result<Killed, NodeError> {
-        let (mut claimed, mut failures) = (Vec::new(), Vec::new());
-        match (ids, all) {
-            ([], true) => {
-                let is_wanted =
-                    |machine: &Machine| machine.exit.is_none() && tenant.is_none_or(|tenant| machine.tenant == *tenant);
-                for machine in self.all().into_iter().filter(is_wanted) {
-                    match self.registry.claim_on_request(machine.forked.id) {
-                        Ok(id) => claimed.push(id),
-                        Err(NodeError::Ended { .. }) => {}
-                        Err(error) => failures.push((machine.forked.id.to_string(), error)),
-                    }
-                }
-            }
-            ([], false) => return Err(NodeError::NothingNamed),
-            (_, true) => return Err(NodeError::IdsAndAll),
-            (ids, false) => {
-                check_count(ids.len() as u64)?;
-                for given in ids {
-                    let named = self.registry.machine_id(given, tenant);
-                    match named.and_then(|id| self.registry.claim_on_request(id)) {
-                        Ok(id) => claimed.push(id),
-                        Err(error) => failures.push((given.clone(), error)),
-                    }
-                }
+    /// Kills machines for a client. Returns the result for each ID, in their order.
+    #[must_use]
+    pub fn kill(&self, ids: &[MachineId]) -> Vec<Result<MachineId, NodeError>> {
+        let claims: Vec<_> = ids.iter().map(|id| self.registry.claim_on_request(*id)).collect();
+        let claimed: Vec<MachineId> = claims.iter().flatten().copied().collect();
+
+        let (_, failures) = self.kill_claimed(&claimed);
+        let failures: HashMap<MachineId, NodeError> = failures.into_iter().collect();
+        claims.into_iter().map(|claim| claim.and_then(|id| failures.get(&id).cloned().map_or(Ok(id), Err))).collect()
+    }
+
+    /// Kills all running machines for a client, optionally within one tenant.
+    #[must_use]
+    pub fn kill_running(&self, tenant: Option<&Tenant>) -> Killed {
+        let is_wanted = |machine: &Machine| machine.exit.is_none() && tenant.is_none_or(|tenant| machine.tenant == *tenant);
+        let mut claimed = Vec::new();
+        let mut failures = Vec::new();
+        for machine in self.all().into_iter().filter(is_wanted) {
+            match self.registry.claim_on_request(machine.forked.id) {
+                Ok(id) => claimed.push(id),
+                Err(NodeError::Ended { .. }) => {}
+                Err(error) => failures.push((machine.forked.id, error)),
             }
         }
-        self.kill_claimed(&claimed, failures)
+
+        let (killed, more_failures) = self.kill_claimed(&claimed);
+        failures.extend(more_failures);
+        (killed, failures)
     }
 
     /// Kills one machine.
@@ -153,21 +150,24 @@ impl Machines {
     /// # Errors
     /// [`NodeError`] if the machine is not running, or cannot be killed.
     pub fn kill_one(&self, id: MachineId) -> Result<(), NodeError> {
-        self.kill_claimed(&[self.registry.claim(id)?], Vec::new()).map(drop)
+        let (killed, failures) = self.kill_claimed(&[self.registry.claim(id)?]);
+        batch_outcome(killed, failures).map(drop)
     }
 
-    /// Flushes the volumes of claimed machines, and kills them. `failures` has the machines that could not be claimed.
-    fn kill_claimed(&self, claimed: &[MachineId], mut failures: Vec<(String, NodeError)>) -> Result<Killed, NodeError> {
+    /// Flushes the volumes of claimed machines, and kills them.
+    fn kill_claimed(&self, claimed: &[MachineId]) -> Killed {
         let mut killed = Vec::with_capacity(claimed.len());
+        let mut failures = Vec::new();
         let mut unflushed = self.flush_volumes_of(claimed);
         for (id, outcome) in claimed.iter().zip(in_parallel(claimed, |id| self.end_claimed(*id, "killed on request"))) {
             match outcome.and_then(|()| unflushed.remove(id).map_or(Ok(()), |error| Err(error.into()))) {
                 Ok(()) => killed.push(*id),
-                Err(error) => failures.push((id.to_string(), error)),
+                Err(error) => failures.push((*id, error)),
             }
         }
+
         tracing::info!(killed = killed.len(), failures = failures.len(), "kill");
-        batch_outcome(killed, failures)
+        (killed, failures)
     }
 
     /// Returns all machines, including ended ones, oldest first.
@@ -304,7 +304,8 @@ impl Machines {
     /// # Errors
     /// The first machine's [`NodeError`] if no machine could be killed.
     pub fn kill_all(&self) -> Result<(), NodeError> {
-        self.kill_claimed(&self.registry.claim_all(), Vec::new()).map(drop)
+        let (killed, failures) = self.kill_claimed(&self.registry.claim_all());
+        batch_outcome(killed, failures).map(drop)
     }
 
     /// Connects to the agent in a running Linux guest. Fails if the guest has not yet applied its new identity after the fork.

@@ -114,8 +114,11 @@ impl Service {
     }
 }
 
-/// Returns the batch's outcome, or the first error if every item failed.
-fn batch_outcome<D, I>(done: Vec<D>, failures: Vec<(I, NodeError)>) -> Result<Outcome<D, I>, NodeError> {
+/// Returns the outcome of a batch, and counts its failures.
+///
+/// # Errors
+/// The first error, if every item has failed.
+pub fn batch_outcome<D, I>(done: Vec<D>, failures: Vec<(I, NodeError)>) -> Result<Outcome<D, I>, NodeError> {
     match failures.first() {
         Some((_, first)) if done.is_empty() => Err(first.clone()),
         _ => {

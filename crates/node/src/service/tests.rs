@@ -44,7 +44,7 @@ fn images_of_killed_branches_are_freed_and_saved_ones_stay() {
     let branches = [(); 3].map(|()| fork(&service, ForkFrom::Machine(parent), 1).unwrap());
     let [saved, forked_again, left] = branches.each_ref().map(|branch| branch.image.facts.id.to_string());
     service.images().save(&saved, &Name::parse("kept").unwrap()).unwrap();
-    let kill = |report: &ForkReport| service.machines().kill(&[first_child(report).to_string()], false, None).unwrap();
+    let kill = |report: &ForkReport| service.machines().kill_one(first_child(report)).unwrap();
     for branch in &branches {
         kill(branch);
     }
@@ -109,7 +109,7 @@ fn no_machine_is_killed_for_images_that_wait_to_be_freed() {
     let (service, _data) = service("machine_mib=1");
     let machines = service.machines();
     for _ in 0..3 {
-        machines.kill(&[first_child(&fork(&service, probe(), 1).unwrap()).to_string()], false, None).unwrap();
+        machines.kill_one(first_child(&fork(&service, probe(), 1).unwrap())).unwrap();
     }
     fork(&service, probe(), 1).unwrap();
     machines.limit_memory(16 << 20);
@@ -176,11 +176,15 @@ fn failed_arrival_tells_a_clients_kill_from_the_nodes_own() {
     assert!(!service.abandon(&by_node));
 
     let by_id = start();
-    machines.kill(&[by_id.id().to_string()], false, None).unwrap();
+    let outcomes = machines.kill(&[by_node.id(), by_id.id(), by_id.id()]);
+    assert!(
+        matches!(outcomes.as_slice(), [Err(NodeError::UnknownMachine { .. }), Ok(_), Err(NodeError::Ended { .. })]),
+        "{outcomes:?}"
+    );
     assert!(service.abandon(&by_id));
 
     let among_all = start();
-    machines.kill(&[], true, None).unwrap();
+    assert_eq!(machines.kill_running(None).0, [among_all.id()]);
     assert!(service.abandon(&among_all));
 }
 
@@ -192,7 +196,7 @@ fn kill_of_all_reports_a_machine_that_is_being_handed_over() {
     let _transition = service.begin(&guard, Step::Replace).unwrap();
     service.machines().registry.claim(guard.id()).unwrap();
 
-    let (killed, failures) = service.machines().kill(&[], true, None).unwrap();
+    let (killed, failures) = service.machines().kill_running(None);
     assert_eq!(killed, [children[1].id]);
     assert!(matches!(failures.as_slice(), [(_, NodeError::Transition(_))]), "{failures:?}");
 }
