@@ -1,10 +1,12 @@
 """E2B's volumes: their files with and without a sandbox."""
 
+import json
 import os
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from conftest import GATEWAYS, OTHER_KEY, READER_KEY, eventually, http
+from conftest import GATEWAYS, KEY, OTHER_KEY, READER_KEY, eventually, http
 from e2b import NotFoundException, Sandbox, SandboxException, Volume, VolumeException
 
 
@@ -34,6 +36,18 @@ def test_files_of_a_volume_outlive_sandboxes() -> None:
     again = Volume.connect(volume.volume_id)
     assert [entry.path for entry in again.list("/", depth=3)] == ["/a", "/a/b", "/a/b/note", "/a/ü y"]
     assert again.update_metadata("/a/b/note", gid=7).gid == 7 and not again.exists("/a/x")
+
+    # At the storage limit, files can only be read and deleted.
+    token = json.loads(http(f"{GATEWAYS[0]}/volumes/{volume.volume_id}", x_api_key=KEY)[1])["token"]
+    file_url = f"{GATEWAYS[0]}/volumecontent/{volume.volume_id}/file?path=/more"
+    quota = [os.environ["FARFORK"], "--socket", os.environ["VOTER_SOCKET"], "quota"]
+    subprocess.check_call([*quota, "set", "default", "--stored", "1MiB"])
+    try:
+        status, body = http(file_url, b"more", "PUT", authorization=f"Bearer {token}")
+        assert status == 429 and b"stored_bytes" in body
+        again.remove("/a/b/note")
+    finally:
+        subprocess.check_call([*quota, "rm", "default"])
 
     url = f"{GATEWAYS[1]}/volumes/{volume.volume_id}"
     assert [http(url, x_api_key=key)[0] for key in (OTHER_KEY, READER_KEY)] == [404, 403]

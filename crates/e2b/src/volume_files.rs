@@ -103,6 +103,10 @@ impl FromRequestParts<Arc<Gateway>> for Mounted {
         let (volume, caller) =
             head.extensions.get::<Authorized>().zip(head.extensions.get::<Caller>()).expect("set by `authenticate`");
         let mode = if head.method == Method::GET { VolumeMode::Ro } else { VolumeMode::Rw };
+        if head.method == Method::PUT || head.method == Method::POST {
+            gateway.services.quotas.check_storage_quota(&volume.name.tenant).await?;
+        }
+
         // In a task of its own, so that a helper is killed even if the client disconnects while it starts.
         let mounting = tokio::spawn(mount(Arc::clone(gateway), caller.clone(), volume.clone(), mode));
         let (guest, root, helper) = mounting.await.map_err(|_| protocol_error())??;

@@ -116,6 +116,18 @@ impl Quotas {
         quotas.admit(&tenant, quota, each, spec.count).await.map_err(|exceeded| refusal(&tenant, &exceeded))
     }
 
+    /// Checks the storage quota for a fork whose child writes to a volume. The E2B gateway makes that check for its own helpers,
+    /// which may also delete files.
+    pub async fn admit_writer(&self, spec: &ForkSpec) -> Result<(), OperationError> {
+        let is_writer = spec.settings.wanted_volumes().iter().any(wire::VolumeMount::is_persistent);
+        if !is_writer || spec.settings.purpose == wire::Purpose::VolumeHelper {
+            return Ok(());
+        }
+
+        let tenant = self.local.service().tenant_of(spec);
+        self.check_storage_quota(&tenant).await
+    }
+
     /// Admits the machine that a build boots.
     pub async fn admit_boot(&self, tenant: &Tenant, spec: &BuildSpec) -> Result<Permit, OperationError> {
         let Some(quotas) = self.accounts().ok().filter(|quotas| quotas.of(tenant).limits_machines()) else {
@@ -168,8 +180,8 @@ fn refusal(tenant: &Tenant, exceeded: &Exceeded) -> OperationError {
     let remedy = match exceeded {
         Exceeded::Rate(_) => "send fewer requests, or retry in a second",
         Exceeded::Stored { .. } | Exceeded::Share { of: "disk space", .. } => {
-            "remove templates, checkpoints, volumes, paused machines or jobs, and run `farfork template prune` and \
-             `farfork store gc`; see `farfork quota ls`"
+            "run `farfork store gc` and `farfork template prune`, have the quota raised, or remove templates, checkpoints, \
+             volumes, paused machines or jobs; see `farfork quota ls`"
         }
         Exceeded::Limit { name: "builds", .. } => "retry when another build has finished; see `farfork quota ls`",
         Exceeded::Limit { .. } | Exceeded::Share { .. } => {

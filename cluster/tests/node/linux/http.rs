@@ -140,12 +140,16 @@ fn real_stored_bytes_and_builds_have_quotas_and_events() {
         assert!(said.code == Some(4) && said.err.contains(quota), "{arguments:?}: {said:?}");
     };
     node.json(&["checkpoint", &id]);
+    node.json(&["volume", "create", "data", "--size", "16MiB"]);
     node.json(&["quota", "set", "default", "--stored", "1MiB", "--machines", "1"]);
     let derive = ["template", "build", "derived", "--from", BASE.name, "--warm", "true"];
     for arguments in [&["pause", &id][..], &["checkpoint", &id], &["snapshot", &id, "x"], &["volume", "create", "v"], &derive] {
         refusal(arguments, "`stored_bytes`");
     }
     refusal(&["run", BASE.name, "-n", "1", "--", "true"], "`stored_bytes`");
+    // Of the machines with a volume, only a writer stores more.
+    refusal(&["fork", BASE.name, "--volume", "data:/data"], "`stored_bytes`");
+    refusal(&["fork", BASE.name, "--volume", "data:/data:ro"], "`machines`");
     // A rollback and a diff start machines, but add none.
     node.json(&["rollback", &id]);
     node.json(&["diff", &id]);
