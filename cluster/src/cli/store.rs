@@ -48,8 +48,8 @@ enum Command {
     /// templates and unused bases of diffs at once, and rewrites the packs that contain only a little garbage.
     #[command(after_help = "Examples:\n  farfork store gc --on node-2\n  farfork store gc --bucket --now")]
     Gc {
-        /// Also delete the paused machines, volumes, checkpoints and job outputs that the cluster does not know. They may belong to
-        /// another cluster, and `farfork store` shows them
+        /// Also delete the paused machines, volumes, checkpoints and job outputs that the cluster does not know. They may be the only
+        /// copies, from another cluster or from before a recovery. `farfork store` shows them
         #[arg(long)]
         unknown: bool,
         /// Also free the data in the cluster's bucket that nothing needs, and merge its small packs. Every node must be up
@@ -150,10 +150,8 @@ fn usage(answer: &StoreAnswer) -> String {
     let unknown = images().filter(|image| image.is_unknown).count() + answer.unknown_jobs.len();
     if unknown > 0 {
         let files = count(unknown as u64, "file");
-        lines.push((
-            "unknown",
-            format!("{files} that this cluster does not know; to use them, join the cluster that wrote them with this store"),
-        ));
+        let advice = "they may be the only copies, from another cluster or from before a recovery, so keep this store";
+        lines.push(("unknown", format!("{files} that this cluster does not know; {advice}")));
         lines.extend(answer.unknown_jobs.iter().map(|job| ("unknown", one_line(&format!("the outputs of job {job}")))));
     }
     let mut text: String = lines.into_iter().map(|(name, value)| format!("{name:<9} {value}\n")).collect();
@@ -261,6 +259,13 @@ mod tests {
             "456789ab paused 4 MiB 0 B ok",
         ];
         assert_eq!(lines(json!({"node": "node-1", "totals": totals, "tenants": tenants})), expected);
+    }
+
+    #[test]
+    fn usage_warns_that_unknown_files_may_be_the_only_copies() {
+        let images = json!([{"name": "x", "data_bytes": 1, "exclusive_bytes": 1, "is_incomplete": false, "is_unknown": true}]);
+        let text = lines(json!({"tenants": [tenant("default", &images)]})).join("\n");
+        assert!(text.contains("the only copies") && !text.contains("gc --unknown"), "{text}");
     }
 
     #[test]

@@ -24,7 +24,8 @@ pub struct CollectQuery {
     /// the responding node.
     pub on: Option<String>,
     /// Whether to delete the paused machines, volumes, checkpoints and job outputs on the node that its cluster does not know.
-    /// They may belong to another cluster, so a caller that is limited to one tenant is refused.
+    /// They may be the only copies, from another cluster or from before a recovery. A caller that is limited to one tenant is
+    /// refused.
     pub unknown: Option<bool>,
     /// Whether to collect the garbage in the cluster's bucket too. Every node must be up.
     pub bucket: Option<bool>,
