@@ -642,6 +642,17 @@ impl Inner {
                 tracing::warn!(node = %peer.node, %command, "rejected a proposal: permission denied");
                 Response::Forbidden
             }
+            // The node retries at each heartbeat, and could not decode a new kind of refusal. So nothing goes into the log.
+            Request::Propose { command: Command::Register { facts, .. }, .. }
+                if !facts.reads(self.machine.state().format()) =>
+            {
+                tracing::warn!(
+                    node = %facts.name,
+                    remedy = "upgrade farfork on that node, and start it again",
+                    "refused to register a node whose release cannot read the cluster's log"
+                );
+                Response::Forbidden
+            }
             Request::Propose { key, command } => self.write(key, command, deadline).await,
             Request::Read => {
                 let policy = ReadPolicy::ReadIndex;

@@ -176,15 +176,18 @@ impl Candidate {
     }
 
     async fn ask(&self, address: SocketAddr) -> Result<Reply, JoinError> {
-        let send = async |kind: RequestKind| {
-            let reply = ask_unverified(&self.identity, address, join::encode_request(&kind), REQUEST_TIMEOUT).await;
-            join::decode_reply(&reply.map_err(JoinError::Unreachable)?)
+        let send = async |request: Bytes| {
+            ask_unverified(&self.identity, address, request, REQUEST_TIMEOUT).await.map_err(JoinError::Unreachable)
         };
-        if let Reply::Clock { unix_ms } = send(RequestKind::Clock).await? {
+
+        let clock = send(join::encode_request(&RequestKind::Clock)).await?;
+        if let Reply::Clock { unix_ms } = join::decode_reply(&clock)? {
             join::check_skew(address, unix_ms)?;
         }
+
         let application = self.application();
-        application.open_reply(&self.key, send(RequestKind::Form(application.clone())).await?)
+        let reply = send(join::encode_request_after(&clock, &RequestKind::Form(application.clone()))).await?;
+        application.open_reply(&self.key, join::decode_reply(&reply)?)
     }
 }
 

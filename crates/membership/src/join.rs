@@ -1,5 +1,8 @@
 //! The join protocol, both client and voter side. A new node presents a token and receives a certificate, and a member renews
 //! its certificate. A node that has lost its Raft log rejoins under a new ID, with a signature by its old key.
+//!
+//! From log format 7 on, a voter appends the number of its newest format to each reply, where older nodes ignore it. A node that
+//! finds it in the reply to `Clock` appends its own to the next request. Older voters would refuse such a request.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,11 +13,13 @@ use control::State;
 use control::apply::check_replace;
 use control::command::{Command, CommandResponse, Refusal};
 use control::state::Role;
+use control::state::format::{NEWEST, WITH_CATALOG};
 use futures_util::future::BoxFuture;
 use identity::certificate::Fingerprint;
 use identity::{Certificate, Identity, clock};
 use pages::server::RequestHandler;
 use pages::{LinkError, join};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use types::{Digest, Name, NodeId};
@@ -226,18 +231,20 @@ async fn ask_voter(
     // Compare clocks first: with a large skew, certificates appear expired or not yet valid on one of the two hosts.
     let clock =
         join::ask_ignoring_expiry(identity, address, authority, encode_request(&RequestKind::Clock), VOTER_TIMEOUT).await;
-    match decode_reply(&clock.map_err(JoinError::Unreachable)?)? {
+    let clock = clock.map_err(JoinError::Unreachable)?;
+    match decode_reply(&clock)? {
         Reply::Clock { unix_ms } => check_skew(address, unix_ms)?,
         reply => return Err(unexpected(reply)),
     }
-    let asked =
-        join::ask(identity, address, authority, encode_request(kind), VOTER_TIMEOUT).await.map_err(|error| match error {
-            LinkError::Unreachable { .. } | LinkError::NotTrusted { .. } | LinkError::OtherProtocol { .. } => {
-                JoinError::Unreachable(error)
-            }
-            // The voter may have received the request and carried it out.
-            error => JoinError::Unable { message: error.to_string() },
-        })?;
+
+    let request = encode_request_after(&clock, kind);
+    let asked = join::ask(identity, address, authority, request, VOTER_TIMEOUT).await.map_err(|error| match error {
+        LinkError::Unreachable { .. } | LinkError::NotTrusted { .. } | LinkError::OtherProtocol { .. } => {
+            JoinError::Unreachable(error)
+        }
+        // The voter may have received the request and carried it out.
+        error => JoinError::Unable { message: error.to_string() },
+    })?;
     match decode_reply(&asked)? {
         Reply::Admitted(admitted) => Ok(*admitted),
         reply => Err(unexpected(reply)),
@@ -246,6 +253,21 @@ async fn ask_voter(
 
 pub(crate) fn encode_request(kind: &RequestKind) -> Bytes {
     postcard::to_stdvec(&Request { version: VERSION, kind: kind.clone() }).expect("serialization cannot fail").into()
+}
+
+/// Encodes a request for the voter that has sent `reply`, with this node's log format if that voter accepts it.
+pub(crate) fn encode_request_after(reply: &[u8], kind: &RequestKind) -> Bytes {
+    let mut request = encode_request(kind).to_vec();
+    if appended_format::<Reply>(reply).is_some() {
+        request.push(NEWEST);
+    }
+    request.into()
+}
+
+/// Returns the log format that follows an encoded request or reply.
+fn appended_format<T: DeserializeOwned>(message: &[u8]) -> Option<u8> {
+    let (_, rest) = postcard::take_from_bytes::<T>(message).ok()?;
+    rest.first().copied()
 }
 
 /// Decodes an untrusted reply.
@@ -314,7 +336,7 @@ impl RequestHandler for JoinHandler {
         let member = Arc::clone(&self.0);
         Box::pin(async move {
             let reply = member.handle_join_request(&presented, &request).await.unwrap_or_else(|refusal| refusal);
-            postcard::to_stdvec(&reply).expect("serialization cannot fail").into()
+            postcard::to_stdvec(&(reply, NEWEST)).expect("serialization cannot fail").into()
         })
     }
 }
@@ -339,9 +361,22 @@ pub fn read(request: &[u8]) -> Result<Request, Reply> {
         Err(_) => return Err(refused("the join request cannot be read")),
     }
     match postcard::take_from_bytes(request) {
-        Ok((request, [])) => Ok(request),
+        Ok((request, [] | [_])) => Ok(request),
         _ => Err(refused("the join request cannot be read")),
     }
+}
+
+/// Checks that the sender of a request could replicate the log. One that does not tell its format reads at most format 6.
+fn check_log_format(state: &State, request: &[u8]) -> Result<(), Reply> {
+    let format = state.format();
+    if format <= appended_format::<Request>(request).unwrap_or(WITH_CATALOG) {
+        return Ok(());
+    }
+
+    Err(Reply::Refused {
+        message: format!("the cluster uses log format {format}, which this node's release of farfork cannot read"),
+        remedy: "upgrade farfork on this node to the voters' release, and retry; a token is still valid".to_owned(),
+    })
 }
 
 pub(crate) fn refused(refusal: &Refusal) -> Reply {
@@ -362,7 +397,12 @@ fn no_passphrase() -> Reply {
 
 impl Membership {
     async fn handle_join_request(&self, presented: &Certificate, request: &[u8]) -> Result<Reply, Reply> {
-        let (name, role) = match read(request)?.kind {
+        let kind = read(request)?.kind;
+        if !matches!(kind, RequestKind::Clock | RequestKind::Renew) {
+            check_log_format(&self.consensus.stale(), request)?;
+        }
+
+        let (name, role) = match kind {
             RequestKind::Clock => return Ok(Reply::Clock { unix_ms: unix_ms() }),
             RequestKind::Renew => self.renewable(presented)?,
             RequestKind::Join { .. } | RequestKind::Replace { .. } | RequestKind::Form(_) if self.authority.is_none() => {
@@ -470,5 +510,16 @@ impl Membership {
             remedy: "join the node again with a new token, and a new data directory with its old store/".to_owned(),
         };
         node.map(|node| (node.facts.name.clone(), node.role)).ok_or_else(refused)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_to_older_voters_have_no_log_format() {
+        let reply = postcard::to_stdvec(&Reply::Clock { unix_ms: 1 }).unwrap();
+        assert_eq!(encode_request_after(&reply, &RequestKind::Renew), encode_request(&RequestKind::Renew));
     }
 }

@@ -16,7 +16,7 @@ use types::NodeId;
 use uuid::Uuid;
 
 use super::stage::Cluster;
-use crate::support::DEADLINE;
+use crate::support::{DEADLINE, eventually};
 
 fn block_on<T>(work: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work)
@@ -29,18 +29,32 @@ fn join_request_of_another_version_is_rejected_with_the_reason() {
     let token = cluster.token(0, "node-1", true);
     let parsed: JoinToken = token.parse().unwrap();
     let stranger = Identity::generate(NodeId::from_uuid(Uuid::now_v7()), Role::Learner).unwrap();
-    // The node refuses a join request with an unknown protocol version, and join requests that it cannot parse.
-    for (request, why) in
-        [(&[2, 9, 9, 9][..], "version 2"), (&[0xFF; 4], "cannot be read"), (&[], "cannot be read"), (&[1], "cannot be read")]
-    {
+    let refusal_of = |request: &[u8]| {
         let ask = || {
             let request = Bytes::copy_from_slice(request);
             block_on(join::ask(&stranger, parsed.addresses[0], parsed.fingerprint(), request, DEADLINE))
         };
         let answer = cluster.run_in(1, ask).unwrap();
         let Reply::Refused { message, remedy } = postcard::from_bytes(&answer).unwrap() else { panic!("{answer:?}") };
-        assert!(message.contains(why) && remedy.contains("same version"), "{message}; {remedy}");
+        format!("{message}; {remedy}")
+    };
+
+    // The node refuses a join request with an unknown protocol version, and join requests that it cannot parse.
+    for (request, why) in
+        [(&[2, 9, 9, 9][..], "version 2"), (&[0xFF; 4], "cannot be read"), (&[], "cannot be read"), (&[1], "cannot be read")]
+    {
+        let refusal = refusal_of(request);
+        assert!(refusal.contains(why) && refusal.contains("same version"), "{refusal}");
     }
+
+    // An older release gets as far as its token, until enough changes have started the removal of idempotency keys.
+    let released = [&[1, 0, 1, b'n'][..], &[7; 32][..]].concat();
+    assert!(refusal_of(&released).contains("token is invalid"));
+    for _ in 0..128 {
+        assert_eq!(cluster.node(0).http("POST", "/v1/records", br#"{"changes":[{"key":"absent"}]}"#).status, 200);
+    }
+    eventually("the older release is refused", || refusal_of(&released).contains("log format 7"));
+
     // The refused requests have not used up the join token.
     assert_eq!(cluster.offline(1, &["cluster", "join", &token]).code, Some(0));
 }

@@ -8,7 +8,7 @@
 //! | 4 | checkpoints, claims, handovers | those, the byte 4, the paused machines, the volumes, and the histories |
 //! | 5 | quotas, secrets | those, the byte 5, the parts of format 4, and the tenants |
 //! | 6 | trimming, later copies of outputs, outputs of stopped tasks, restores, pools, records | those, the byte 6, the parts of format 5, those copies, the last recovery, the pools, and the records |
-//! | 7 | the removal of idempotency keys | in format 6 |
+//! | 7 | the removal of idempotency keys | those, the byte 7, and the parts of format 6 |
 //!
 //! A state is written in the oldest format that can hold it. It must come last in any encoding that contains one.
 
@@ -16,10 +16,12 @@ use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use types::NodeId;
 
-use super::{Histories, Node, Pools, State, Tenants, Volumes};
+use super::{Histories, Node, NodeFacts, Pools, State, Tenants, Volumes};
 
 /// Name of the node label that gives the newest format that the node can read. A node without the label reads only format 1.
 pub const LOG_FORMAT: &str = "farfork-log-format";
+/// The format of the first release.
+const FIRST: u8 = 1;
 /// The first format with paused machines.
 pub const WITH_PAUSED: u8 = 2;
 /// The first format with volumes.
@@ -36,6 +38,30 @@ pub const WITH_KEY_REMOVAL: u8 = 7;
 pub const NEWEST: u8 = WITH_KEY_REMOVAL;
 
 impl State {
+    /// Returns the oldest format that can hold this state. A node that does not read it cannot replicate the log.
+    #[must_use]
+    pub fn format(&self) -> u8 {
+        if self.has_removed_keys {
+            WITH_KEY_REMOVAL
+        } else if !self.output_copies.is_empty()
+            || self.recovered_by.is_some()
+            || self.pools != Pools::default()
+            || !self.records.values.is_empty()
+        {
+            WITH_CATALOG
+        } else if self.tenants != Tenants::default() {
+            WITH_TENANTS
+        } else if self.histories != Histories::default() {
+            WITH_HISTORIES
+        } else if self.volumes != Volumes::default() {
+            WITH_VOLUMES
+        } else if !self.paused.is_empty() {
+            WITH_PAUSED
+        } else {
+            FIRST
+        }
+    }
+
     /// Returns a node that cannot read log entries of this format, if there is one.
     #[must_use]
     pub fn node_older_than(&self, format: u8) -> Option<NodeId> {
@@ -47,7 +73,15 @@ impl Node {
     /// Returns whether the node can read log entries of this format.
     #[must_use]
     pub fn reads(&self, format: u8) -> bool {
-        format <= self.facts.labels.get(LOG_FORMAT).and_then(|text| text.parse().ok()).unwrap_or(1)
+        self.facts.reads(format)
+    }
+}
+
+impl NodeFacts {
+    /// Like [`Node::reads`], for a node that may not be registered.
+    #[must_use]
+    pub fn reads(&self, format: u8) -> bool {
+        format <= self.labels.get(LOG_FORMAT).and_then(|text| text.parse().ok()).unwrap_or(FIRST)
     }
 }
 
@@ -60,24 +94,18 @@ struct Owned(#[serde(deserialize_with = "State::deserialize")] State);
 
 impl Serialize for State {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        if !self.output_copies.is_empty()
-            || self.recovered_by.is_some()
-            || self.pools != Pools::default()
-            || !self.records.values.is_empty()
-        {
-            let Self { paused, volumes, histories, tenants, output_copies, recovered_by, pools, records, .. } = self;
-            (Borrowed(self), WITH_CATALOG, paused, volumes, histories, tenants, output_copies, recovered_by, pools, records)
-                .serialize(to)
-        } else if self.tenants != Tenants::default() {
-            (Borrowed(self), WITH_TENANTS, &self.paused, &self.volumes, &self.histories, &self.tenants).serialize(to)
-        } else if self.histories != Histories::default() {
-            (Borrowed(self), WITH_HISTORIES, &self.paused, &self.volumes, &self.histories).serialize(to)
-        } else if self.volumes != Volumes::default() {
-            (Borrowed(self), WITH_VOLUMES, &self.paused, &self.volumes).serialize(to)
-        } else if self.paused.is_empty() {
-            (Borrowed(self),).serialize(to)
-        } else {
-            (Borrowed(self), WITH_PAUSED, &self.paused).serialize(to)
+        let Self { paused, volumes, histories, tenants, output_copies, recovered_by, pools, records, .. } = self;
+        let first = Borrowed(self);
+
+        match self.format() {
+            FIRST => (first,).serialize(to),
+            WITH_PAUSED => (first, WITH_PAUSED, paused).serialize(to),
+            WITH_VOLUMES => (first, WITH_VOLUMES, paused, volumes).serialize(to),
+            WITH_HISTORIES => (first, WITH_HISTORIES, paused, volumes, histories).serialize(to),
+            WITH_TENANTS => (first, WITH_TENANTS, paused, volumes, histories, tenants).serialize(to),
+            format => {
+                (first, format, paused, volumes, histories, tenants, output_copies, recovered_by, pools, records).serialize(to)
+            }
         }
     }
 }
@@ -101,7 +129,7 @@ impl<'de> Visitor<'de> for Parts {
         let Owned(mut state) = parts.next_element()?.ok_or_else(|| Error::invalid_length(0, &self))?;
         // Reading a byte can fail only at the end of the input.
         let Ok(Some(format)) = parts.next_element::<u8>() else { return Ok(state) };
-        if !(WITH_PAUSED..=WITH_CATALOG).contains(&format) {
+        if !(WITH_PAUSED..=NEWEST).contains(&format) {
             return Err(Error::custom(format!("unsupported state format {format}")));
         }
         state.paused = parts.next_element()?.ok_or_else(|| Error::invalid_length(2, &self))?;
@@ -120,6 +148,7 @@ impl<'de> Visitor<'de> for Parts {
             state.pools = parts.next_element()?.ok_or_else(|| Error::invalid_length(8, &self))?;
             state.records = parts.next_element()?.ok_or_else(|| Error::invalid_length(9, &self))?;
         }
+        state.has_removed_keys = format >= WITH_KEY_REMOVAL;
         Ok(state)
     }
 }

@@ -92,6 +92,9 @@ pub struct State {
     /// Values that clients share.
     #[serde(skip)]
     pub records: Records,
+    /// Whether the log has removed idempotency keys, which nodes of older releases cannot replay.
+    #[serde(skip)]
+    pub has_removed_keys: bool,
 }
 
 /// The cached response to a request with an idempotency key.

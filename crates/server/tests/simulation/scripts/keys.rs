@@ -4,58 +4,67 @@ use std::sync::Arc;
 
 use api::wire::RecordChange;
 use consensus::{Peer, wire};
-use control::Command;
-use control::state::format::{LOG_FORMAT, WITH_CATALOG};
+use control::state::format::{LOG_FORMAT, NEWEST, WITH_CATALOG};
+use control::{Command, CommandResponse};
 use futures_util::future::try_join_all;
 use serde_json::json;
 use tokio::time::sleep;
+use types::NodeId;
 
-use super::SETTLE;
+use super::{SETTLE, expect_refusal};
 use crate::clients::{Outcome, admin, text};
 use crate::process::Process;
 
 const RECORDS: usize = 32;
 const ROUNDS: usize = 12;
+/// Margin for the cluster's own activity. The keys of all rounds take ten times as much.
+const GROWTH_BYTES_MAX: usize = 2 << 10;
 
-/// Checks that changes leave no keys behind, unless a member is too old to remove them.
+/// Checks that changes do not enlarge the snapshot that a joining node gets, unless a member is too old to remove their keys.
+/// Once keys have been removed, no such member may register.
 pub(super) async fn change_records(process: Arc<Process>) -> Outcome {
-    let before = change_and_count_keys(&process).await?;
-    let after = change_and_count_keys(&process).await?;
-    if after > before + RECORDS {
-        return Err(format!("the state had {before} idempotency keys, and has {after} after more changes"));
-    }
-
-    downgrade_learner(&process).await?;
-    let mixed = change_and_count_keys(&process).await?;
-    if mixed < after + RECORDS * ROUNDS {
-        return Err(format!("keys were removed despite an older member: there were {after}, and there are {mixed}"));
-    }
-
-    Ok(())
-}
-
-/// Stops the learner, and has it announce the log format of an older release.
-async fn downgrade_learner(process: &Process) -> Outcome {
     let learner = process.world.process(3);
     let node = learner.node;
     learner.crash();
     sleep(SETTLE).await;
 
+    register(&process, node, WITH_CATALOG).await?;
+    change_and_measure(&process).await?;
+    let keys = process.state().keys.len();
+    if keys < RECORDS * ROUNDS {
+        return Err(format!("keys were removed despite an older member: there are {keys}"));
+    }
+
+    register(&process, node, NEWEST).await?;
+    let before = change_and_measure(&process).await?;
+    let after = change_and_measure(&process).await?;
+    if after > before + GROWTH_BYTES_MAX {
+        return Err(format!("a snapshot had {before} bytes, and has {after} after more changes"));
+    }
+
+    expect_refusal(register(&process, node, WITH_CATALOG).await, "Forbidden")
+}
+
+/// Registers a new incarnation of a stopped node, with the log format of a release.
+async fn register(process: &Process, node: NodeId, format: u8) -> Outcome {
     let mut known = process.state().nodes[&node].clone();
-    known.facts.labels.insert(LOG_FORMAT.to_owned(), WITH_CATALOG.to_string());
-    let command = Command::Register { node, incarnation: known.incarnation, facts: known.facts, images: Vec::new() };
+    known.facts.labels.insert(LOG_FORMAT.to_owned(), format.to_string());
+    let command = Command::Register { node, incarnation: known.incarnation + 1, facts: known.facts, images: Vec::new() };
     let request = wire::encode(&wire::Request::Propose { key: None, command });
 
     let leader = process.world.processes().into_iter().find(|other| process.member.consensus.leader() == Some(other.node));
-    let register = move |leader: Arc<Process>| async move {
-        leader.member.consensus.answer(Peer { node, is_voter: false, name: None }, &request).await;
-        Ok(())
+    let propose = move |leader: Arc<Process>| async move {
+        let response = leader.member.consensus.answer(Peer { node, is_voter: false, name: None }, &request).await;
+        match wire::decode::<wire::Response>(&response).map_err(text)? {
+            wire::Response::EntryResult(CommandResponse::Done) => Ok(()),
+            other => Err(format!("the registration has failed: {other:?}")),
+        }
     };
-    leader.ok_or("there is no leader")?.run(register).await
+    leader.ok_or("there is no leader")?.run(propose).await
 }
 
-/// Creates and removes the records in turns.
-async fn change_and_count_keys(process: &Process) -> Result<usize, String> {
+/// Creates and removes the records in turns. Returns the size of a snapshot afterwards, in bytes.
+async fn change_and_measure(process: &Process) -> Result<usize, String> {
     let caller = admin();
     for field in ["new", "old"].into_iter().cycle().take(ROUNDS) {
         let mut requests = Vec::new();
@@ -70,5 +79,5 @@ async fn change_and_count_keys(process: &Process) -> Result<usize, String> {
     }
 
     sleep(SETTLE).await;
-    Ok(process.state().keys.len())
+    Ok(wire::encode(&*process.state()).len())
 }
