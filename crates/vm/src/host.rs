@@ -44,9 +44,10 @@ impl Host {
         let (maker, facts, given) = Maker::open(backend)?;
         let pagemap = File::open("/proc/self/pagemap").map_err(|error| classify("/proc/self/pagemap", error))?;
         // KVM accesses guest memory in kernel mode. A container's seccomp filter may refuse the system call.
+        let device = || Factory::device().and_then(Factory::tested);
         let faults = match backend {
-            Backend::Kvm => Factory::device(),
-            Backend::Soft => Factory::user_mode().or_else(|_| Factory::device()),
+            Backend::Kvm => device(),
+            Backend::Soft => Factory::user_mode().and_then(Factory::tested).or_else(|_| device()),
         };
         Ok(Self { backend: maker.backend(), maker: Some(maker), pagemap, faults: faults.ok(), facts, given })
     }

@@ -110,6 +110,9 @@ fn userfaultfd(host: &HostView) -> Item {
         item("userfaultfd", Status::Warn, format!("{found}: images are loaded whole before a fork"), needed, remedy)
     };
     match host.device("/dev/userfaultfd") {
+        Device::Opens if host.trial.is_some() => {
+            warn("its ioctls fail", "allow userfaultfd in the sandbox or the security policy that confines farfork")
+        }
         Device::Opens => ok("userfaultfd", "available", needed),
         Device::Forbidden => warn(
             "permission denied",

@@ -15,7 +15,7 @@ pub(super) struct Trial {
     /// Duration of the self-test, including the start of its worker pool.
     pub(super) machine: Result<Duration, Problem>,
     pub(super) groups: Result<(), Problem>,
-    /// Whether this user can create the userfaultfds that the CPU back end needs.
+    /// Whether this user can use the userfaultfds that the CPU back end needs.
     pub(super) has_userfaultfd: bool,
 }
 

@@ -27,6 +27,12 @@ pub fn break_pagemap() {
     fail(libc::SYS_ioctl, second_argument(SeccompCmpOp::Eq, PAGEMAP_SCAN), libc::EIO);
 }
 
+/// Lets a process create userfaultfds, but not register memory with them.
+pub fn break_userfaultfd() {
+    const UFFDIO_REGISTER: u64 = 0xC020_AA00;
+    fail(libc::SYS_ioctl, second_argument(SeccompCmpOp::Eq, UFFDIO_REGISTER), libc::EINVAL);
+}
+
 fn second_argument(comparison: SeccompCmpOp, value: u64) -> Vec<SeccompRule> {
     let condition = SeccompCondition::new(1, SeccompCmpArgLen::Dword, comparison, value).expect("a valid condition");
     vec![SeccompRule::new(vec![condition]).expect("a valid rule")]

@@ -17,6 +17,7 @@ use types::HostAddress;
 use userfaultfd::{Event, EventBuffer, Uffd};
 
 use super::slot::Slot;
+use crate::memfd;
 
 /// The ioctl that creates a userfaultfd: `USERFAULTFD_IOC_NEW`, or `_IO(0xAA, 0)`.
 const IOC_NEW: libc::c_ulong = 0xAA00;
@@ -75,6 +76,18 @@ impl Factory {
     /// Returns [`Self::UserMode`], unless the kernel or a seccomp filter refuses the system call.
     pub(crate) fn user_mode() -> io::Result<Self> {
         Self::UserMode.watch().map(|_| Self::UserMode)
+    }
+
+    /// Returns this factory if its userfaultfds can place a page into a memfd, as the pager does. A sandbox or a security module
+    /// may let a process create one, and deny its ioctls.
+    pub(crate) fn tested(self) -> io::Result<Self> {
+        let file = memfd::create("farfork-userfaultfd-test", types::PAGE_SIZE)?;
+        let alias = Alias::of(&file, types::PAGE_SIZE, &self)?;
+
+        match alias.place(0, &[0; PAGE_LEN]) {
+            (_, None) => Ok(self),
+            (_, Some(_)) => Err(io::ErrorKind::Unsupported.into()),
+        }
     }
 
     /// Returns the device's descriptor, which a jailed process cannot open itself.
@@ -317,7 +330,6 @@ fn usize_of(bytes: u64) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::memfd;
     use crate::sys::slot::{Content, Piece};
     use std::os::unix::fs::FileExt;
 

@@ -18,6 +18,14 @@ fn passes_without_the_calls_that_linux_6_1_lacks() {
 }
 
 #[test]
+fn a_userfaultfd_that_cannot_watch_memory_is_not_used() {
+    kernels::break_userfaultfd();
+    let pool = pool();
+    assert!(!pool.host().can_watch_memory());
+    pool.self_test().unwrap();
+}
+
+#[test]
 fn fails_if_children_cannot_be_frozen() {
     kernels::break_pagemap();
     let error = pool().self_test().unwrap_err();
