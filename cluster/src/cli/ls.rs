@@ -80,7 +80,7 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
     let state = if arguments.all { Listed::All } else { Listed::Running };
     let (label, limit, after) = (arguments.label.clone(), arguments.limit, arguments.after.map(types::MachineId::from_uuid));
     let answer = context.client.list_machines(&MachinesQuery { state, label, limit, after }).await?;
-    let MachinesAnswer { machines, unheard, .. } = &answer.value;
+    let MachinesAnswer { machines, unheard, saved, .. } = &answer.value;
     let listed = machines.iter().filter(|_| !arguments.quiet).map(|machine| machine.node);
     let nodes = NodeNames::resolve(context, listed.chain(unheard.iter().copied().map(Some))).await;
     context.output.answer(&answer.raw, || match arguments.quiet {
@@ -91,6 +91,12 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
     if context.output == Output::Table {
         for node in unheard {
             eprintln!("warning: node {} did not respond; its machines are not listed", nodes.get(Some(*node)));
+        }
+        for id in saved {
+            eprintln!(
+                "warning: machine {} was saved in a stop; it resumes once its node reaches a quorum",
+                short(id.as_uuid())
+            );
         }
         if let Some(next) = answer.value.next {
             eprintln!("there are more machines: repeat the command with --after {next}");

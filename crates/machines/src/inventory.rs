@@ -92,8 +92,8 @@ impl Machines {
                 visible.map(|facts| machine(facts, digest(facts), &mut percent)).filter(|machine| filter.wants(machine));
             Ok(listed.collect())
         };
-        let mut answer =
-            MachinesAnswer { machines: self.local.host().run_read_only(list).await?, unheard: Vec::new(), next: None };
+        let machines = self.local.host().run_read_only(list).await?;
+        let mut answer = MachinesAnswer { machines, unheard: Vec::new(), saved: self.locator.saved_here(caller), next: None };
         let mut has_more = false;
         if let Some(member) = self.local.member().ok().filter(|_| !is_forwarded) {
             answer.machines.iter_mut().for_each(|machine| machine.node = Some(member.node()));
@@ -445,13 +445,14 @@ async fn list_elsewhere(member: &Membership, caller: &Caller, query: &MachinesQu
     let (responses, lost) = tokio::join!(futures_util::future::join_all(member.others().into_iter().map(list)), lost);
     let mut has_more = false;
     for (node, response) in responses {
-        let Ok(MachinesAnswer { machines, next, .. }) = response else {
+        let Ok(MachinesAnswer { machines, saved, next, .. }) = response else {
             if !member.has_stopped_empty(node) {
                 answer.unheard.push(node);
             }
             continue;
         };
         has_more |= next.is_some();
+        answer.saved.extend(saved);
         let wanted = machines.into_iter().filter(|machine| query.wants(machine));
         answer.machines.extend(wanted.map(|machine| Machine { node: Some(node), ..machine }));
     }

@@ -357,7 +357,22 @@ impl Locator {
             Err(silent @ ClusterError::MachineUnreachable { .. }) => Err(silent.into()),
             Err(error) => return Err(error.into()),
         };
-        self.find_paused(caller, given).await?.map_or(otherwise, |id| Ok(Location::Paused(id)))
+        if let Some(id) = self.find_paused(caller, given).await? {
+            return Ok(Location::Paused(id));
+        }
+
+        // A saved machine will run again, so a client must not take it for gone.
+        let is_meant = |id: &MachineId| ShortId::parse(given).is_ok_and(|short| short.matches(id.as_uuid()));
+        match self.saved_here(caller).into_iter().find(is_meant) {
+            Some(id) => Err(HistoryError::Unrecorded { id, node: member.name().to_string() }.into()),
+            None => otherwise,
+        }
+    }
+
+    /// Returns the caller's machines that a stop has saved on this node, and that the log does not list yet.
+    pub(crate) fn saved_here(&self, caller: &Caller) -> Vec<MachineId> {
+        let saved = SavedMachine::unrecorded(&self.local).into_iter();
+        saved.filter(|saved| caller.sees(&saved.record.tenant)).map(|saved| saved.record.id).collect()
     }
 
     /// Has all nodes forget that a machine has ended on them, since their record would hide it after its restore. Returns whether

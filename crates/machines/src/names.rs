@@ -98,9 +98,10 @@ impl Names {
         }
         let unknown = || NodeError::UnknownMachine { id: given.to_owned() };
         let name = caller.name(given).map_err(|_| unknown())?;
-        let (mut uses, mut silent) = self.survey(&name, &self.local.stale_state()).await;
+        let (mut uses, mut silent) = self.survey(&name, &self.local.stale_state(), None).await;
         if let (true, Ok(member)) = (uses.live.is_empty(), self.local.member()) {
-            (uses, silent) = self.survey(&name, &member.read().await.unwrap_or_else(|_| member.consensus.stale())).await;
+            let state = member.read().await.unwrap_or_else(|_| member.consensus.stale());
+            (uses, silent) = self.survey(&name, &state, None).await;
         }
         if uses.live.len() > 1 {
             let candidates: Vec<String> = uses.live.iter().take(8).map(ToString::to_string).collect();
@@ -123,12 +124,22 @@ impl Names {
     /// # Errors
     /// Fails if the name is invalid or taken, if a node that is not lost does not respond, or without a quorum.
     pub async fn reserve(&self, tenant: &Tenant, text: &str) -> Result<Reservation<'_>, OperationError> {
+        self.reserve_for(tenant, text, None).await
+    }
+
+    /// Like [`Self::reserve`]. `saved` is a saved machine of this node that asks for its own name.
+    pub(crate) async fn reserve_for(
+        &self,
+        tenant: &Tenant,
+        text: &str,
+        saved: Option<MachineId>,
+    ) -> Result<Reservation<'_>, OperationError> {
         let name = checked(tenant, text)?;
         let state = self.local.stale_state();
         check_format(&state, WITH_CATALOG, "names of machines")?;
         let began = Instant::now();
         loop {
-            if let Some(reservation) = self.try_reserve(&name).await? {
+            if let Some(reservation) = self.try_reserve(&name, saved).await? {
                 return Ok(reservation);
             }
             if began.elapsed() > CONTENTION_TIMEOUT {
@@ -141,7 +152,7 @@ impl Names {
     }
 
     /// Returns `None` if another fork has reserved the name.
-    async fn try_reserve(&self, name: &FullName) -> Result<Option<Reservation<'_>>, OperationError> {
+    async fn try_reserve(&self, name: &FullName, saved: Option<MachineId>) -> Result<Option<Reservation<'_>>, OperationError> {
         if !self.reserved.lock().insert(name.clone()) {
             return Ok(None);
         }
@@ -151,7 +162,7 @@ impl Names {
                 Ok(member) => member.read().await?,
                 Err(_) => Arc::default(),
             };
-            let (uses, silent) = self.survey(name, &state).await;
+            let (uses, silent) = self.survey(name, &state, saved).await;
             if let Some(id) = uses.live.first() {
                 let message = format!("the name {} is taken by machine {}", name.name, ShortId::of(id.as_uuid()));
                 let remedy = "choose another name, or remove that machine with `farfork rm`; it may be paused";
@@ -179,32 +190,32 @@ impl Names {
         let name = FullName { tenant, name };
         // This is read first: a reservation is released only after its machine has started.
         let is_reserved = self.reserved.lock().contains(&name);
-        let mut uses = NameUses { is_reserved, ..self.machines_here(&name) };
-
-        for SavedMachine { record, .. } in SavedMachine::all(self.local.store()) {
-            if record.tenant == name.tenant && record.name.as_ref() == Some(&name.name) {
-                uses.live.insert(record.id);
-            }
-        }
-        uses
+        NameUses { is_reserved, ..self.machines_here(&name, None) }
     }
 
-    fn machines_here(&self, name: &FullName) -> NameUses {
+    /// Returns the uses of a name by this node's machines, except the saved machine `ignored`.
+    fn machines_here(&self, name: &FullName, ignored: Option<MachineId>) -> NameUses {
         let named = self.local.service().machines().named(name);
+        let mut live: BTreeSet<MachineId> =
+            named.iter().filter(|machine| machine.is_live() || machine.is_leaving()).map(|machine| machine.forked.id).collect();
+
+        for SavedMachine { record, .. } in SavedMachine::unrecorded(&self.local) {
+            if record.tenant == name.tenant && record.name.as_ref() == Some(&name.name) && Some(record.id) != ignored {
+                live.insert(record.id);
+            }
+        }
+
         NameUses {
-            live: named
-                .iter()
-                .filter(|machine| machine.is_live() || machine.is_leaving())
-                .map(|machine| machine.forked.id)
-                .collect(),
+            live,
             ended: named.iter().filter_map(|machine| Some((unix_ms(machine.exit.as_ref()?.at), machine.forked.id))).max(),
             is_reserved: false,
         }
     }
 
-    /// Collects the uses of a name, apart from this node's reservation. Also returns a node that has not responded.
-    async fn survey(&self, name: &FullName, state: &State) -> (NameUses, Option<NodeId>) {
-        let mut uses = self.machines_here(name);
+    /// Collects the uses of a name, apart from this node's reservation and its saved machine `ignored`. Also returns a node that
+    /// has not responded.
+    async fn survey(&self, name: &FullName, state: &State, ignored: Option<MachineId>) -> (NameUses, Option<NodeId>) {
+        let mut uses = self.machines_here(name, ignored);
         let Ok(member) = self.local.member() else { return (uses, None) };
         uses.live.extend(paused_named(state, name));
         let call = &Call::of(&NameRequest { tenant: name.tenant.clone(), name: name.name.clone() });

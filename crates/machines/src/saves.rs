@@ -236,13 +236,6 @@ impl Saves {
         self.paused.release(saved.record.id, &saved.image).await;
     }
 
-    /// Returns the saved machines of this cluster that the log does not list yet.
-    pub(crate) fn unrecorded(&self, member: &Membership) -> Vec<SavedMachine> {
-        let mut all = SavedMachine::all(self.local.store());
-        all.retain(|saved| saved.authority == member.authority_digest());
-        all
-    }
-
     /// Records a machine that has left this node some time ago, if the cluster still allows that.
     pub(crate) async fn record_late(&self, mut saved: SavedMachine) -> Result<(), OperationError> {
         let id = saved.record.id;
@@ -257,7 +250,7 @@ impl Saves {
         }
 
         let reserved = match &saved.record.name {
-            Some(name) => self.locator.names().reserve(&saved.record.tenant, name.as_str()).await.map(Some),
+            Some(name) => self.locator.names().reserve_for(&saved.record.tenant, name.as_str(), Some(id)).await.map(Some),
             None => Ok(None),
         };
         let _name = match reserved {

@@ -125,7 +125,7 @@ impl Shutdown {
         }
         self.write_report(&stop, &lost, "its --preserve-timeout has passed").await;
 
-        let saved = self.saves.unrecorded(member).len();
+        let saved = SavedMachine::unrecorded(&self.local).len();
         if saved > 0 {
             tracing::warn!(
                 count = saved,
@@ -199,8 +199,8 @@ impl Shutdown {
         }
 
         // The quorum may be back, and the outcome of an abandoned move may be known.
-        if !self.saves.unrecorded(member).is_empty() && member.read().await.is_ok() {
-            self.record_saved(member).await;
+        if !SavedMachine::unrecorded(&self.local).is_empty() && member.read().await.is_ok() {
+            self.record_saved().await;
         }
 
         // The replica may lag behind the last steps of a pause or a handover.
@@ -308,8 +308,8 @@ impl Shutdown {
     }
 
     /// Makes one attempt to record each saved machine that the log lacks.
-    async fn record_saved(&self, member: &Membership) {
-        let unrecorded = stream::iter(self.saves.unrecorded(member));
+    async fn record_saved(&self) {
+        let unrecorded = stream::iter(SavedMachine::unrecorded(&self.local));
         let recording = unrecorded.for_each_concurrent(node::cores::scale(CONCURRENCY), |saved| async move {
             let id = saved.record.id;
             if let Err(error) = self.saves.record_late(saved).await {
@@ -392,20 +392,20 @@ impl Shutdown {
         let this = &self;
         let mut delay = RESUME_DELAY_MIN;
         loop {
-            if !self.saves.unrecorded(member).is_empty() {
+            if !SavedMachine::unrecorded(&self.local).is_empty() {
                 wait_for_registration(member).await;
                 // The next shutdown records its machines itself.
                 if member.capacity.is_closed() {
                     return;
                 }
-                self.record_saved(member).await;
+                self.record_saved().await;
             }
 
             let preserved = match member.disk.run(|disk| disk.record::<Preserved>(PRESERVED)).await {
                 Ok(preserved) => preserved.unwrap_or_default(),
                 Err(error) => return tracing::warn!(%error, "cannot list the machines that the last shutdown has paused"),
             };
-            if preserved.is_empty() && self.saves.unrecorded(member).is_empty() {
+            if preserved.is_empty() && SavedMachine::unrecorded(&self.local).is_empty() {
                 return;
             }
 

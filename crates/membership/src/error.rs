@@ -113,7 +113,10 @@ impl ClusterError {
             }
             Self::AmbiguousMachine { .. } => "give more digits from the end of the ID",
             Self::MachineUnreachable { .. } => "retry when that node responds again; `farfork node ls` shows its state",
-            Self::MachineLost { .. } => "if it has a checkpoint, `farfork rollback` restores it; otherwise fork a new one",
+            Self::MachineLost { .. } => {
+                "if its node has saved it in a stop, it resumes when that node is back; if it has a checkpoint, `farfork rollback` \
+                 restores it; otherwise fork a new one"
+            }
             Self::Paused(_) => "resume the machine with `farfork resume`",
             Self::NoCopy(_) => "start one of the nodes that have a copy (farfork ls --paused)",
             Self::OlderNode(..) => "upgrade that node, or remove it",

@@ -6,6 +6,7 @@
 use control::Tick;
 use control::catalog::names;
 use control::state::ImageKey;
+use membership::LocalNode;
 use node::NodeError;
 use node::settings::Record;
 use serde::{Deserialize, Serialize};
@@ -44,6 +45,15 @@ impl SavedMachine {
     #[must_use]
     pub fn all(store: &Store) -> Vec<Self> {
         store.notes().all(KIND)
+    }
+
+    /// Lists the saved machines of a node's present cluster, oldest first.
+    #[must_use]
+    pub fn unrecorded(local: &LocalNode) -> Vec<Self> {
+        let Ok(member) = local.member() else { return Vec::new() };
+        let mut all = Self::all(local.store());
+        all.retain(|saved| saved.authority == member.authority_digest());
+        all
     }
 
     /// Returns whether a name in the store is the image of a saved machine.

@@ -76,7 +76,8 @@ fn real_machines_leave_a_stopping_node_and_are_saved_without_a_quorum() {
     in_time("the node saves its machines", || cluster.node(2).log().contains("only on this node's disk"));
     cluster.wait(2);
     cluster.start(2);
-    assert_eq!(cluster.node(2).machines(), Vec::<String>::new());
+    let listed = cluster.node(2).cli(&["ls", "--quiet"]);
+    assert!(listed.out.is_empty() && listed.err.contains("was saved in a stop"), "{listed:?}");
 
     cluster.start(0);
     in_time("the machine is resumed", || linux::exec(cluster.node(2), &saved[0], "true").code == Some(0));

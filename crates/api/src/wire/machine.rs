@@ -216,6 +216,11 @@ pub struct MachinesAnswer {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub unheard: Vec<NodeId>,
+    /// IDs of machines that a stopping node has saved to its own disk, and that the cluster has not recorded as paused yet. They
+    /// resume once their node reaches a quorum. The query's filters do not apply.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub saved: Vec<MachineId>,
     /// If `limit` has cut the list short, the value of `after` for the rest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "uuid")]

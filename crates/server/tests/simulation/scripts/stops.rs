@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::wire::Lifecycle;
+use api::wire::{Lifecycle, MachinesAnswer};
 use control::Command;
+use serde_json::{Value, json};
 use tokio::time::sleep;
 use types::MachineId;
 
-use super::{SETTLE, fork, host_of, write, writing_to};
+use super::{SETTLE, expect_refusal, fork, host_of, write, writing_to};
 use crate::clients::{Outcome, text};
 use crate::process::Process;
 use crate::run::{is_healthy, reach};
@@ -31,7 +32,9 @@ enum Cut {
 pub(super) async fn lose_the_quorum(world: &Arc<World>, host: usize) -> Outcome {
     let create = |process: Arc<Process>| async move {
         let volume = process.create_volume().await?;
-        fork(&process, process.host, writing_to(&volume)).await
+        let mut request = writing_to(&volume);
+        request["name"] = json!("work");
+        fork(&process, process.host, request).await
     };
     let id = world.process(host).run(create).await?;
 
@@ -49,16 +52,31 @@ pub(super) async fn lose_the_quorum(world: &Arc<World>, host: usize) -> Outcome 
         if host_of(world, id) == Ok(host) {
             return Err(format!("{cut:?}: the machine has resumed without a quorum"));
         }
+        if cut == Cut::Before {
+            world.process(host).run(move |process| check_saved(process, id)).await?;
+        }
 
         world.hosts.lock()[host].side = false;
         reach(world, "the machine continues", move |process| async move {
             is_healthy(&process).await?;
-            host_of(&process.world, id).map(drop)
+            host_of(&process.world, id)?;
+            process.show("work").await.map(drop)
         })
         .await?;
         sleep(SETTLE).await;
     }
     write(world, id).await
+}
+
+/// Checks that a node without a quorum names the machine that it has saved, and does not call it gone.
+async fn check_saved(process: Arc<Process>, id: MachineId) -> Outcome {
+    let listed: MachinesAnswer = process.get("/v1/machines").await?;
+    if listed.saved != [id] {
+        return Err(format!("the listing does not name the saved machine {id}: {listed:?}"));
+    }
+
+    expect_refusal(process.show("work").await, "was saved")?;
+    expect_refusal(process.post::<Value>("/v1/machines/kill", json!({ "ids": [id] })).await, "was saved")
 }
 
 async fn stop(process: Arc<Process>, id: MachineId, cut: Cut) -> Outcome {
