@@ -260,13 +260,13 @@ impl Machines {
         self.registry.forget_ended(guard.id());
     }
 
-    fn end_overdue(self: &Arc<Self>) {
+    pub(super) fn end_overdue(self: &Arc<Self>, now: Instant) {
         const EXPIRED: &str = "its lifetime expired";
         let end = |machines: &Self, id: MachineId, why: &str| match machines.end_claimed(id, why) {
             Ok(()) => tracing::info!(machine = %id, "killed a machine whose lifetime expired"),
             Err(error) => tracing::warn!(machine = %id, %error, "cannot kill a machine whose lifetime expired"),
         };
-        let mut overdue = self.registry.claim_overdue(Instant::now());
+        let mut overdue = self.registry.claim_overdue(now);
         // A guest may take long to flush its volumes, which must not delay the reaper.
         overdue.retain(|&id| {
             let machines = Arc::clone(self);
@@ -371,7 +371,7 @@ fn reap_all(machines: &Weak<Machines>, exits: &Receiver<(MachineId, Ended)>) {
         if machines.stopping.load(Ordering::Acquire) {
             return;
         }
-        machines.end_overdue();
+        machines.end_overdue(Instant::now());
         match message {
             Ok((id, ended)) => {
                 if machines.registry.report_exit(id, &ended) {

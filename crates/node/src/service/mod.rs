@@ -40,6 +40,7 @@ mod transition;
 pub mod volumes;
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use super::engine::{Engine, PoolFacts};
 use super::error::NodeError;
@@ -105,6 +106,12 @@ impl Service {
     #[must_use]
     pub fn counts(&self) -> Counts {
         self.machines.registry.counts()
+    }
+
+    /// Kills the machines whose lifetimes have expired at `now`, or queues them for a pause. The reaper does this with the
+    /// host's clock, and a simulation with its own.
+    pub fn expire_lifetimes(&self, now: Instant) {
+        self.machines.end_overdue(now);
     }
 
     /// Kills every machine. Call this once, after all other operations have finished.

@@ -1,7 +1,7 @@
 //! An acknowledged change to a machine stays, and a refused one changes nothing.
 
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use api::ErrorCode;
 use api::wire::Egress;
@@ -14,6 +14,7 @@ use types::MachineId;
 use super::{SETTLE, branch, expect_refusal, fork, host_of, other_host, write, writing_to};
 use crate::clients::{DAY_MS, Outcome, text};
 use crate::process::Process;
+use crate::world::World;
 
 /// The start of a request, relative to the operation with which it races.
 #[derive(Clone, Copy, Debug)]
@@ -24,11 +25,31 @@ enum Delay {
     Time(u64),
 }
 
+impl Delay {
+    async fn wait(self, world: &World) -> Outcome {
+        match self {
+            Self::Time(ms_max) => world.pause(ms_max).await,
+            Self::Calls(count) => {
+                for _ in 0..count {
+                    spawn_blocking(|| ()).await.map_err(text)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
 /// Changes a machine's lifetime during each operation that replaces the machine's entry.
 pub(super) async fn race_lifetimes(process: Arc<Process>) -> Outcome {
     for operation in ["rollback", "adopt", "pause", "move"] {
         for delay in [Delay::Calls(0), Delay::Calls(1), Delay::Calls(2), Delay::Calls(4), Delay::Time(40), Delay::Time(300)] {
             race_lifetime(&process, operation, delay).await.map_err(|error| format!("{operation}, {delay:?}: {error}"))?;
+        }
+    }
+
+    for at_end in ["kill", "pause"] {
+        for delay in [Delay::Calls(0), Delay::Calls(4), Delay::Time(300)] {
+            race_expiry(&process, at_end, delay).await.map_err(|error| format!("{at_end} at the end, {delay:?}: {error}"))?;
         }
     }
 
@@ -78,14 +99,7 @@ async fn race_lifetime(process: &Process, operation: &str, delay: Delay) -> Outc
     }
 
     let extending = async {
-        match delay {
-            Delay::Time(ms_max) => process.world.pause(ms_max).await,
-            Delay::Calls(count) => {
-                for _ in 0..count {
-                    spawn_blocking(|| ()).await.map_err(text)?;
-                }
-            }
-        }
+        delay.wait(&process.world).await?;
         process.operate(id, "lifetime", json!({ "lifetime_ms": 2 * DAY_MS })).await
     };
     let (extended, operated) = join(extending, process.operate(id, operation, request)).await;
@@ -102,7 +116,53 @@ async fn race_lifetime(process: &Process, operation: &str, delay: Delay) -> Outc
     if days != expected_days {
         return Err(format!("machine {id} has {days} days left, but its extension to 2 days has returned {extended:?}"));
     }
+
+    expire(process, id, days * DAY_MS - DAY_MS / 2).await?;
+    host_of(&process.world, id).map_err(|_| format!("machine {id} has expired early"))?;
+
+    // A lifetime does not expire while a request holds the machine's lock.
+    for _ in 0..10 {
+        expire(process, id, days * DAY_MS + DAY_MS / 2).await?;
+        if host_of(&process.world, id).is_err() {
+            return Ok(());
+        }
+        sleep(Duration::from_millis(200)).await;
+    }
+    Err(format!("machine {id} has outlived its lifetime"))
+}
+
+/// Extends a lifetime as it expires. The machine must keep running exactly if the extension was acknowledged.
+async fn race_expiry(process: &Process, at_end: &str, delay: Delay) -> Outcome {
+    let world = &process.world;
+    let id = fork(process, process.host, json!({ "terms": { "lifetime_ms": DAY_MS, "at_end": at_end } })).await?;
+    write(world, id).await?;
+
+    let extending = async {
+        delay.wait(world).await?;
+        process.operate(id, "lifetime", json!({ "lifetime_ms": 2 * DAY_MS })).await
+    };
+    let (extended, expired) = join(extending, expire(process, id, DAY_MS + DAY_MS / 2)).await;
+    expired?;
+    sleep(SETTLE).await;
+
+    if extended.is_ok() != host_of(world, id).is_ok() {
+        return Err(format!("the extension has returned {extended:?}, but the machine's host is {:?}", host_of(world, id)));
+    }
+    if extended.is_err() {
+        if at_end == "kill" {
+            return Ok(());
+        }
+        // The engine compares the machine's memory with the last write.
+        process.operate(id, "resume", json!({})).await?;
+    }
     process.kill(id).await
+}
+
+/// Has the node of a running machine check the lifetimes as if this much time had passed.
+async fn expire(process: &Process, id: MachineId, after_ms: u64) -> Outcome {
+    let owner = process.world.process(host_of(&process.world, id)?);
+    let now = Instant::now() + Duration::from_millis(after_ms);
+    owner.run(move |owner| async move { spawn_blocking(move || owner.service.expire_lifetimes(now)).await.map_err(text) }).await
 }
 
 /// Lifetimes follow the monotonic clock, which is not simulated. So they are long, and rounded.
