@@ -22,6 +22,17 @@ pub struct Amounts {
     pub builds: u64,
 }
 
+/// The resources that are in use on a node, as one tenant sees them.
+#[derive(Clone, Copy, Debug)]
+pub struct Holdings {
+    /// The tenant's machines.
+    pub own: Amounts,
+    /// The part of them that runs tasks.
+    pub tasks: Amounts,
+    /// The capacity that everything else uses.
+    pub others: Resources,
+}
+
 /// A quota that a request would exceed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[expect(missing_docs, reason = "the messages describe the fields")]
@@ -114,6 +125,16 @@ impl Quota {
         parts.into_iter().find(|(_, is_over)| *is_over).map_or(Ok(()), |(of, _)| Err(Exceeded::Share { percent, of }))
     }
 
+    /// Like [`Self::check`], where `tasks` is the part of `used` that runs tasks. For the share, they count like another
+    /// tenant's machines, since a job always fills it. The leader treats the tenant's other machines in the same way.
+    ///
+    /// # Errors
+    /// The first limit that would be exceeded.
+    pub fn check_beside_tasks(&self, used: Amounts, tasks: Amounts, wanted: Amounts, left: Resources) -> Result<(), Exceeded> {
+        Self { share_percent: None, ..*self }.check(used, wanted, left)?;
+        self.check(used.less(tasks), wanted, left.less(tasks.reserved))
+    }
+
     /// Checks that a tenant may store more. Each pair is the bytes that it stores and the bytes that are free.
     ///
     /// # Errors
@@ -195,6 +216,17 @@ mod tests {
         assert_eq!(refusal.to_string(), "`memory_bytes` is 120: 80 in use, and 80 requested");
         assert_eq!(quota.check(machines(9), build, left), Ok(()));
         assert!(quota.check(build, build, left).is_err());
+    }
+
+    #[test]
+    fn tasks_that_fill_a_share_leave_a_share_of_the_rest() {
+        let quota = Quota { share_percent: Some(75), ..Quota::default() };
+        let tasks = machines(12);
+        let left = machines(16).reserved;
+
+        assert_eq!(quota.check_beside_tasks(tasks, tasks, machines(3), left), Ok(()));
+        assert!(quota.check_beside_tasks(tasks, tasks, machines(4), left).is_err());
+        assert!(Quota { machines: Some(12), ..quota }.check_beside_tasks(tasks, tasks, machines(1), left).is_err());
     }
 
     #[test]

@@ -155,6 +155,7 @@ impl Pauses {
         lifetime(request.lifetime_ms)?;
         let (member, mut tried, mut failure) = (self.local.member()?, Vec::new(), None);
         let search = RoomSearch::begin(member, ROOM_TIMEOUT);
+        let may_have_waited = |code: &str| code == ErrorCode::NoPlace.as_str() || code == ErrorCode::QuotaExceeded.as_str();
         loop {
             let found = self.locator.find(id, None).await?.ok_or_else(|| NodeError::UnknownMachine { id: id.to_string() })?;
             if found.node.is_some() {
@@ -197,7 +198,7 @@ impl Pauses {
             };
             match resuming.await.map(|mut records| records.pop()) {
                 Ok(Some(record)) => return Ok(Found { record, node: Some(node) }),
-                Err(error) if error.code() == ErrorCode::NoPlace.as_str() && search.is_over(member) => return Err(error),
+                Err(error) if may_have_waited(error.code()) && search.is_over(member) => return Err(error),
                 other => failure = failure.or(other.err()).or(Some(NodeError::Panicked.into())),
             }
         }

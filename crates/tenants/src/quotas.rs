@@ -103,7 +103,13 @@ impl Quotas {
         Ok(member.read_after_commit().await?)
     }
 
-    /// Admits the children of a fork on this node.
+    /// Returns whether the admission of a tenant's machines may wait for its tasks to end.
+    #[must_use]
+    pub fn may_wait_for_tasks(&self, tenant: &Tenant) -> bool {
+        self.accounts().is_ok_and(|quotas| quotas.of(tenant).limits_machines() && quotas.has_running_jobs(tenant))
+    }
+
+    /// Admits the children of a fork on this node. Waits for a bounded time if tasks hold the quota.
     pub async fn admit_fork(&self, spec: &Arc<ForkSpec>) -> Result<Permit, OperationError> {
         let Some(quotas) = self.accounts().ok().filter(|_| spec.settings.needs_quota()) else { return Ok(Permit::default()) };
         let tenant = self.local.service().tenant_of(spec);
@@ -113,7 +119,7 @@ impl Quotas {
         }
         let sized = Arc::clone(spec);
         let each = self.local.host().run_mutating(move |service| service.amounts_of(&sized)).await?;
-        quotas.admit(&tenant, quota, each, spec.count).await.map_err(|exceeded| refusal(&tenant, &exceeded))
+        quotas.admit(&tenant, each, spec.count).await.map_err(|exceeded| refusal(&tenant, &exceeded))
     }
 
     /// Checks the storage quota for a fork whose child writes to a volume. The E2B gateway makes that check for its own helpers,
@@ -135,7 +141,7 @@ impl Quotas {
         };
         let reserved = Resources { machines: 1, ..Resources::default() };
         let each = Amounts { reserved, memory_bytes: spec.memory.bytes(), vcpus: spec.vcpus.into(), builds: 0 };
-        quotas.admit(tenant, quotas.of(tenant), each, 1).await.map_err(|exceeded| refusal(tenant, &exceeded))
+        quotas.admit(tenant, each, 1).await.map_err(|exceeded| refusal(tenant, &exceeded))
     }
 
     /// Refuses a fork of more machines than the quota has left, before it is split among nodes.
@@ -156,9 +162,8 @@ impl Quotas {
         self.check_storage_quota(tenant).await?;
         let build = Amounts { builds: 1, ..Amounts::default() };
         loop {
-            let quota = quotas.of(tenant);
-            let Some(limit) = quota.builds else { return Ok(quotas.count(tenant, build)) };
-            match quotas.admit(tenant, quota, build, 1).await {
+            let Some(limit) = quotas.of(tenant).builds else { return Ok(quotas.count(tenant, build)) };
+            match quotas.admit(tenant, build, 1).await {
                 Err(_) if is_queued && limit > 0 => tokio::time::sleep(QUEUED_BUILD_INTERVAL).await,
                 admitted => return admitted.map_err(|exceeded| refusal(tenant, &exceeded)),
             }

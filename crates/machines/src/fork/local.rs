@@ -103,6 +103,11 @@ impl Forks {
         image: &ImageKey,
         request: &ForkRequest,
     ) -> Result<Option<ForkAnswer>, OperationError> {
+        // A fork that has waited for the quota here would lose its turn if the lease is too small.
+        if self.quotas.may_wait_for_tasks(&image.tenant) {
+            return Ok(None);
+        }
+
         let member = self.local.member()?;
         let (from, tenant) = (ForkSource::Image(image.digest.to_string()), Some(image.tenant.to_string()));
         let mut request = ForkRequest { from, tenant, ..request.clone() };
@@ -167,7 +172,10 @@ impl Forks {
         request_for: &(dyn Fn(Resources) -> RoomRequest + Sync),
     ) -> Result<ForkAnswer, OperationError> {
         let (host, spec) = (self.local.host(), Arc::new(spec));
+        let began = Instant::now();
         let _permit = self.quotas.admit_fork(&spec).await?;
+        let admission = began.elapsed();
+
         if host.service().needs_image_for_claim(&spec) {
             // This opens the image, so that the reservation below counts its vCPUs.
             let spec = Arc::clone(&spec);
@@ -179,7 +187,11 @@ impl Forks {
                 None => {
                     let shared = Arc::clone(&spec);
                     let each = host.run_read_only(move |service| Ok(service.claim_of(&shared))).await?;
-                    Some(Box::pin(member.reserve_or_request(request_for(each), || host.service().machines().taken())).await?)
+
+                    // The node that has sent the fork allows for only one wait.
+                    let mut request = request_for(each);
+                    request.timeout = request.timeout.saturating_sub(admission);
+                    Some(Box::pin(member.reserve_or_request(request, || host.service().machines().taken())).await?)
                 }
             },
             Err(alone) if spec.settings.is_paused_at_end() => return Err(alone.into()),

@@ -5,7 +5,7 @@ use std::ops::AddAssign;
 use std::time::Instant;
 
 use api::wire::{ClusterEvent, Lifecycle, Terms};
-use control::quota::Amounts;
+use control::quota::{Amounts, Holdings};
 use control::state::Resources;
 use serde::{Deserialize, Serialize};
 use types::{MachineId, Tenant};
@@ -46,6 +46,8 @@ pub struct Metered {
 pub(super) struct Accounts {
     /// `cpu_millis` counts vCPUs here.
     held: HashMap<Tenant, Amounts>,
+    /// The part of `held` that runs tasks.
+    tasks: HashMap<Tenant, Amounts>,
     /// For each running machine, the time until which it has been metered, and whether its start has been counted.
     metered_until: HashMap<MachineId, (Instant, bool)>,
     metered: BTreeMap<Tenant, Metered>,
@@ -66,6 +68,11 @@ impl Accounts {
     pub(super) fn open(&mut self, machine: &Machine) {
         let held = self.held.entry(machine.tenant.clone()).or_default();
         *held = *held + amounts_of(machine);
+        if machine.purpose.is_task() {
+            let tasks = self.tasks.entry(machine.tenant.clone()).or_default();
+            *tasks = *tasks + amounts_of(machine);
+        }
+
         self.metered_until.insert(machine.forked.id, (Instant::now(), false));
     }
 
@@ -75,6 +82,11 @@ impl Accounts {
         self.metered_until.remove(&machine.forked.id);
         let held = self.held.entry(machine.tenant.clone()).or_default();
         *held = held.less(amounts_of(machine));
+        if machine.purpose.is_task() {
+            let tasks = self.tasks.entry(machine.tenant.clone()).or_default();
+            *tasks = tasks.less(amounts_of(machine));
+        }
+
         self.announced.remove(&machine.forked.id)
     }
 
@@ -143,11 +155,13 @@ impl Registry {
         self.lock().accounts.announced.remove(&id);
     }
 
-    /// Returns the resources of a tenant's machines, and of all machines.
-    pub(crate) fn held_by(&self, tenant: &Tenant) -> (Amounts, Amounts) {
+    /// Returns the resources of a tenant's machines, and of all others. `cpu_millis` counts vCPUs.
+    pub(crate) fn held_by(&self, tenant: &Tenant) -> Holdings {
         let inner = self.lock();
         let all = inner.accounts.held.values().fold(Amounts::default(), |sum, held| sum + *held);
-        (inner.accounts.held.get(tenant).copied().unwrap_or_default(), all)
+        let own = inner.accounts.held.get(tenant).copied().unwrap_or_default();
+        let tasks = inner.accounts.tasks.get(tenant).copied().unwrap_or_default();
+        Holdings { own, tasks, others: all.less(own).reserved }
     }
 
     /// Returns the usage since the last call.
@@ -155,6 +169,7 @@ impl Registry {
         let Inner { machines, accounts, .. } = &mut *self.lock();
         machines.values().for_each(|machine| accounts.meter(machine));
         accounts.held.retain(|_, held| held.reserved.machines > 0);
+        accounts.tasks.retain(|_, tasks| tasks.reserved.machines > 0);
         std::mem::take(&mut accounts.metered)
     }
 }

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
-use control::quota::Amounts;
-use control::state::Resources;
+use control::quota::{Amounts, Holdings};
 use types::Tenant;
 
 use super::{ForkFrom, ForkSpec, Machines, Service};
@@ -21,12 +20,15 @@ impl Machines {
 
     /// Returns the resources of a tenant's machines, and the capacity that everything else on this node uses.
     #[must_use]
-    pub fn held_by(&self, tenant: &Tenant) -> (Amounts, Resources) {
-        let ((mut own, all), millis) = (self.registry.held_by(tenant), self.vcpu_millis.load(Ordering::Relaxed));
-        let mut others = all.less(own).reserved;
-        (own.reserved.cpu_millis, others.cpu_millis) = (own.vcpus * millis, others.cpu_millis * millis);
-        others.memory_bytes = others.memory_bytes.saturating_add(self.accounts().uncounted_bytes());
-        (own, others)
+    pub fn held_by(&self, tenant: &Tenant) -> Holdings {
+        let mut held = self.registry.held_by(tenant);
+        let millis = self.vcpu_millis.load(Ordering::Relaxed);
+        for resources in [&mut held.own.reserved, &mut held.tasks.reserved, &mut held.others] {
+            resources.cpu_millis *= millis;
+        }
+
+        held.others.memory_bytes = held.others.memory_bytes.saturating_add(self.accounts().uncounted_bytes());
+        held
     }
 
     /// Returns the usage of all tenants since the last call.

@@ -161,6 +161,11 @@ mod scripted {
     }
 
     #[test]
+    fn forks_go_before_tasks_that_fill_the_quota() {
+        assert_passes(Script::FullQuota);
+    }
+
+    #[test]
     fn drains_and_stops_go_before_queued_tasks() {
         assert_passes(Script::Evacuation);
     }

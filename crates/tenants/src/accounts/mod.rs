@@ -14,6 +14,8 @@
 //!
 //! Without a leader, a node surveys all others itself. A node publishes what it wants before it reads the others, so of two
 //! concurrent requests at least one sees the other.
+//!
+//! A request that would fit without the tenant's tasks waits for them to end. New tasks count it as if it were running.
 
 mod totals;
 
@@ -21,10 +23,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::quota::{Amounts, Exceeded};
+use control::quota::{Amounts, Exceeded, Holdings};
 use control::state::format::WITH_TENANTS;
 use control::state::{Life, Quota, Resources};
 use membership::Membership;
+use membership::capacity::ROOM_TIMEOUT;
 use membership::peers::{Call, Message};
 use node::Host;
 use parking_lot::Mutex;
@@ -37,6 +40,8 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for which a request waits to see whether pending ones start.
 const CONTENTION_TIMEOUT: Duration = Duration::from_secs(3);
 const BACKOFF_MS_MAX: u8 = 40;
+/// Interval at which a waiting task or request checks the quota again.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const ALLOWANCE_TERM: Duration = Duration::from_secs(10);
 /// Maximum number of further machines that an allowance covers.
 const SPARE_MAX: u64 = 32;
@@ -97,6 +102,12 @@ pub struct Report {
     pub(crate) held: Amounts,
     /// The most that the node may hold without another survey.
     possible: Amounts,
+    /// The part of `held` that runs tasks.
+    #[serde(default)]
+    tasks: Amounts,
+    /// Machines that wait for tasks to end.
+    #[serde(default)]
+    waiting: Amounts,
     /// Capacity that is used by anything else.
     others: Resources,
     pub(crate) stored_bytes: u64,
@@ -122,6 +133,8 @@ struct Account {
 struct Ledger {
     /// Machines that are being admitted or started.
     pending: Amounts,
+    /// Machines that wait for tasks to end.
+    waiting: Amounts,
     builds: Amounts,
     /// The total that this node may hold, the quota that it was checked against, and its expiry.
     allowance: Option<(Amounts, Quota, Instant)>,
@@ -146,6 +159,19 @@ struct Bucket {
     seen: HashMap<NodeId, u64>,
     /// The leader, if `seen` has its sum instead.
     leader: Option<NodeId>,
+}
+
+/// The order in which the tenant's machines get what its quota has left.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Rank {
+    Request,
+    Task,
+}
+
+/// The reason why an attempt at admission has failed.
+struct Refusal {
+    exceeded: Exceeded,
+    fits_without_tasks: bool,
 }
 
 /// Resources that have been admitted. Drop it once the machines count as running, or the build has ended.
@@ -180,14 +206,42 @@ impl Accounts {
         self.member.consensus.stale().quota_of(tenant)
     }
 
-    /// Admits `count` machines of the same size, or a build.
-    pub(crate) async fn admit(
+    /// Returns whether a tenant has unfinished jobs, according to the local replica.
+    pub(crate) fn has_running_jobs(&self, tenant: &Tenant) -> bool {
+        self.member.consensus.stale().jobs.running().any(|(_, job)| job.spec.image.tenant == *tenant)
+    }
+
+    /// Admits `count` machines of the same size, or a build. If tasks hold the quota, waits for up to [`ROOM_TIMEOUT`].
+    pub(crate) async fn admit(self: &Arc<Self>, tenant: &Tenant, each: Amounts, count: u64) -> Result<Permit, Exceeded> {
+        let account = self.account(tenant);
+        let deadline = Instant::now() + ROOM_TIMEOUT;
+        let mut waiting = None;
+
+        loop {
+            let refusal = match self.try_admit(tenant, self.of(tenant), each, count, Rank::Request).await {
+                Ok(permit) => return Ok(permit),
+                Err(refusal) => refusal,
+            };
+
+            // The last job may have ended since the attempt that began the wait.
+            let has_tasks = waiting.is_some() || self.has_running_jobs(tenant);
+            if !refusal.fits_without_tasks || !has_tasks || Instant::now() >= deadline {
+                return Err(refusal.exceeded);
+            }
+
+            waiting.get_or_insert_with(|| Waiting::publish(&account, each.times(count)));
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn try_admit(
         self: &Arc<Self>,
         tenant: &Tenant,
         quota: Quota,
         each: Amounts,
         count: u64,
-    ) -> Result<Permit, Exceeded> {
+        rank: Rank,
+    ) -> Result<Permit, Refusal> {
         let (account, wanted, began) = (self.account(tenant), each.times(count), Instant::now());
         if let Some(permit) = self.within_allowance(tenant, &account, quota, wanted) {
             return Ok(permit);
@@ -213,13 +267,23 @@ impl Accounts {
                 let sum = |part: fn(&Report) -> Amounts| others.iter().fold(part(&own), |sum, (_, of)| sum + part(of));
                 let (held, possible) = (sum(|of| of.held), sum(|of| of.possible));
                 let left = others.iter().fold(self.capacity().less(own.others), |left, (_, of)| left.less(of.others));
+                let tasks = sum(|of| of.tasks);
+                let ahead = if rank == Rank::Task { sum(|of| of.waiting) } else { Amounts::default() };
+
+                let fits_without_tasks = quota.check(held.less(tasks), wanted, left.less(tasks.reserved)).is_ok();
+                let check = |used: Amounts| {
+                    let checked = quota.check_beside_tasks(used + ahead, tasks, wanted, left);
+                    checked.map_err(|exceeded| Refusal { exceeded, fits_without_tasks })
+                };
+
                 // The leader may not have heard yet of machines that have just ended.
                 if is_current {
-                    quota.check(held, wanted, left)?;
+                    check(held)?;
                 }
-                let Err(refusal) = quota.check(possible.less(wanted), wanted, left) else {
-                    // The check of a build says nothing about machines.
-                    ledger.allowance = (wanted.builds == 0).then(|| (own.possible, quota, Instant::now() + ALLOWANCE_TERM));
+                let Err(refusal) = check(possible.less(wanted)) else {
+                    // The check of a build says nothing about machines. Within an allowance, any machine may replace a task.
+                    let is_allowed = wanted.builds == 0 && quota.check(possible.less(wanted), wanted, left).is_ok();
+                    ledger.allowance = is_allowed.then(|| (own.possible, quota, Instant::now() + ALLOWANCE_TERM));
                     return Ok(Permit::take(&account, &mut ledger, wanted));
                 };
                 refusal
@@ -245,20 +309,19 @@ impl Accounts {
     /// Like [`Self::admit`] for the machine of a task, which waits for room unless it can never fit. The leader has applied the
     /// tenant's share.
     pub async fn admit_task(self: &Arc<Self>, tenant: &Tenant, each: Amounts) -> Result<Permit, Exceeded> {
-        const POLL_INTERVAL: Duration = Duration::from_millis(100);
         let account = self.account(tenant);
         let _turn = account.task_turn.lock().await;
         loop {
             let quota = Quota { share_percent: None, ..self.of(tenant) };
             quota.check(Amounts::default(), each, Resources::default())?;
-            match self.admit(tenant, quota, each, 1).await {
+            match self.try_admit(tenant, quota, each, 1, Rank::Task).await {
                 Ok(permit) => return Ok(permit),
                 Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     }
 
-    /// Checks that a tenant may have this many more machines, without reserving them.
+    /// Checks that a tenant may have this many more machines once its tasks have ended, without reserving them.
     pub(crate) async fn check_count(self: &Arc<Self>, tenant: &Tenant, machines: u64) -> Result<(), Exceeded> {
         let quota = Quota { machines: self.of(tenant).machines, ..Quota::default() };
         if quota.machines.is_none() {
@@ -268,12 +331,15 @@ impl Accounts {
         let check = |held: Amounts| quota.check(held, wanted, Resources::default());
         for allowances in [Allowances::Keep, Allowances::Revoke] {
             let Some((_, others)) = self.exchange(tenant, allowances).await else { break };
-            let checked = check(others.held + self.host.service().machines().held_by(tenant).0);
+            let here = self.host.service().machines().held_by(tenant);
+            let checked = check((others.held + here.own).less(others.tasks + here.tasks));
             if checked.is_ok() || allowances == Allowances::Revoke {
                 return checked;
             }
         }
-        check(self.total(tenant).await.held)
+
+        let total = self.total(tenant).await;
+        check(total.held.less(total.tasks))
     }
 
     /// Checks that a tenant may store more data.
@@ -347,6 +413,7 @@ impl Accounts {
         let own = self.report(&Survey { tenant: tenant.clone(), purpose: Purpose::Read }).await;
         others.iter().fold(own, |sum, (_, of)| Report {
             held: sum.held + of.held,
+            tasks: sum.tasks + of.tasks,
             stored_bytes: sum.stored_bytes.saturating_add(of.stored_bytes),
             free_bytes: sum.free_bytes.saturating_add(of.free_bytes),
             ..sum
@@ -394,7 +461,8 @@ impl Accounts {
         let responses = futures_util::future::join_all(self.member.others().into_iter().map(ask)).await;
         let account = self.account(tenant);
         let reports = &mut account.ledger.lock().reports;
-        let last = |node: &NodeId| reports.get(node).map(|last| Report { possible: last.held, ..*last });
+        let last =
+            |node: &NodeId| reports.get(node).map(|last| Report { possible: last.held, waiting: Amounts::default(), ..*last });
         let all: Vec<_> =
             responses.into_iter().filter_map(|(node, report)| Some((node, report.or_else(|| last(&node))?))).collect();
         *reports = all.iter().copied().collect();
@@ -412,11 +480,11 @@ impl Accounts {
     }
 
     fn report_of(&self, tenant: &Tenant, ledger: &Ledger) -> Report {
-        let (machines, others) = self.host.service().machines().held_by(tenant);
-        let held = machines + ledger.builds;
+        let Holdings { own, tasks, others } = self.host.service().machines().held_by(tenant);
+        let held = own + ledger.builds;
         let allowed = ledger.allowance.filter(|(.., until)| *until > Instant::now()).map(|(amounts, ..)| amounts);
         let possible = (held + ledger.pending).max(allowed.unwrap_or_default());
-        Report { held, possible, others, requests: ledger.requests, ..Report::default() }
+        Report { held, possible, tasks, waiting: ledger.waiting, others, requests: ledger.requests, ..Report::default() }
     }
 
     fn within_allowance(&self, tenant: &Tenant, account: &Arc<Account>, quota: Quota, wanted: Amounts) -> Option<Permit> {
@@ -462,5 +530,26 @@ impl Drop for Pending<'_> {
     fn drop(&mut self) {
         let mut ledger = self.0.ledger.lock();
         ledger.pending = ledger.pending.less(self.1);
+    }
+}
+
+/// A request that tasks on all nodes leave room for, until it is dropped.
+struct Waiting<'a> {
+    account: &'a Account,
+    amounts: Amounts,
+}
+
+impl<'a> Waiting<'a> {
+    fn publish(account: &'a Account, amounts: Amounts) -> Self {
+        let mut ledger = account.ledger.lock();
+        ledger.waiting = ledger.waiting + amounts;
+        Self { account, amounts }
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        let mut ledger = self.account.ledger.lock();
+        ledger.waiting = ledger.waiting.less(self.amounts);
     }
 }

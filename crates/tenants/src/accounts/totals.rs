@@ -129,6 +129,10 @@ impl Accounts {
         for (node, report) in reports.iter().filter(|(node, _)| **node != asking) {
             sum.held = sum.held + report.held;
             sum.possible = sum.possible + if is_subscribed(node) { report.possible } else { report.held };
+            sum.tasks = sum.tasks + report.tasks;
+            if is_subscribed(node) {
+                sum.waiting = sum.waiting + report.waiting;
+            }
             sum.others += report.others;
             sum.stored_bytes = sum.stored_bytes.saturating_add(report.stored_bytes);
             sum.free_bytes = sum.free_bytes.saturating_add(report.free_bytes);

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::wire::{ForkRequest, ForkSource, Inputs, JobRequest, Work};
+use api::wire::{ForkRequest, ForkSource, Inputs, JobRequest, Quota, Work};
 use builds::{Derivation, PreparedBuild};
 use control::catalog::Kind;
 use control::place::Headroom;
 use control::state::Resources;
 use serde_json::{Value, json};
 use tokio::time::sleep;
-use types::FullName;
+use types::{FullName, Tenant};
 
 use super::{SETTLE, Script, expect_refusal, fork, host_of};
 use crate::clients::{Outcome, admin, text};
@@ -82,6 +82,31 @@ pub(super) async fn overtake_large_tasks(process: Arc<Process>) -> Outcome {
         (format!("/v1/machines/{id}/move"), json!({})),
     ];
     post_each_when_full(&process, &cases).await
+}
+
+/// Checks that forks get the first part of their tenant's quota that its tasks free, and wait only if that can help.
+pub(super) async fn overtake_tasks_at_the_quota(process: Arc<Process>) -> Outcome {
+    let world = &process.world;
+    let from = json!({ "template": process.any_image(Kind::Template)?.to_string() });
+    let quota = Quota { machines: Some(4), ..Quota::default() };
+    process.services.quotas.set_quota(Some(Tenant::default()), quota).await.map_err(text)?;
+    submit_job(&process).await?;
+
+    for count in [1, 2] {
+        sleep(SETTLE * 2).await;
+        after_tasks_end(world, process.post::<Value>("/v1/forks", json!({ "from": from, "count": count }))).await?;
+    }
+    let machines: u64 = world.processes().iter().map(|process| process.service.machines().taken().machines).sum();
+    if machines != 3 {
+        return Err(format!("{machines} of 3 children run"));
+    }
+
+    sleep(SETTLE * 2).await;
+    let hopeless = process.post::<Value>("/v1/forks", json!({ "from": from, "count": 2 }));
+    expect_refusal(tokio::time::timeout(SETTLE, hopeless).await.map_err(|_| "a fork that cannot fit has waited")?, "quota")?;
+
+    // No task ends any more.
+    expect_refusal(fork(&process, 0, json!({})).await, "quota")
 }
 
 /// Checks that requests for any node outlast their first wait if another node starts tasks meanwhile.
