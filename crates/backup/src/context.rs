@@ -56,7 +56,7 @@ impl Cancellation {
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
 ) -> Result<T, OperationError> {
-    match tokio::task::spawn_blocking(work).await.map_err(|_| NodeError::Panicked)? {
+    match node::spawn::blocking(work).await? {
         Err(BackupError::Bucket(bucket::BucketError::Store(error))) => Err(NodeError::from(error).into()),
         outcome => Ok(outcome?),
     }

@@ -289,12 +289,12 @@ impl<'a> Build<'a> {
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BuildError> + Send + 'static,
 ) -> Result<T, BuildError> {
-    tokio::task::spawn_blocking(work).await.map_err(|_| NodeError::Panicked)?
+    node::spawn::blocking(work).await?
 }
 
 /// Runs `work` in a task of its own, so that it completes even if the build is cancelled.
 pub(crate) async fn uncancelled<T: Send + 'static, E: From<NodeError> + Send + 'static>(
     work: impl Future<Output = Result<T, E>> + Send + 'static,
 ) -> Result<T, E> {
-    tokio::spawn(work).await.map_err(|_| NodeError::Panicked)?
+    node::spawn::detached(work).await?
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use node::NodeError;
+use futures_util::future::BoxFuture;
 
 use crate::OperationError;
 
@@ -15,9 +15,14 @@ where
     F: Future<Output = ()> + Send + 'static,
 {
     let subject = subject.clone();
+    supervise_boxed(name, Box::new(move || Box::pin(start(subject.clone()))));
+}
+
+/// Not generic, so that Tokio's task code is compiled only once.
+fn supervise_boxed(name: &'static str, start: Box<dyn Fn() -> BoxFuture<'static, ()> + Send>) {
     tokio::spawn(async move {
         loop {
-            let task = tokio::spawn(start(subject.clone()));
+            let task = tokio::spawn(start());
             let Some(error) = task.await.err().filter(tokio::task::JoinError::is_panic) else { return };
             tracing::error!(task = name, %error, remedy = "report this bug", "a background task has panicked; restarting it");
             tokio::time::sleep(RESTART_DELAY).await;
@@ -29,7 +34,7 @@ where
 pub async fn run_to_completion<T: Send + 'static>(
     work: impl Future<Output = Result<T, OperationError>> + Send + 'static,
 ) -> Result<T, OperationError> {
-    tokio::spawn(work).await.map_err(|_| NodeError::Panicked)?
+    node::spawn::detached(work).await?
 }
 
 #[cfg(test)]

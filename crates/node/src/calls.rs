@@ -11,6 +11,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 
 use super::error::NodeError;
+use super::spawn;
 
 /// A bounded queue that limits the number of concurrent engine calls.
 #[derive(Debug)]
@@ -40,16 +41,14 @@ impl Calls {
         let waiting = Waiting::enter(&self.queued, self.queued_max)?;
         let permit = Arc::clone(&self.permits).acquire_owned().await.map_err(|_| NodeError::Stopping)?;
         drop(waiting);
+
         let span = tracing::Span::current();
-        let task = tokio::task::spawn_blocking(move || {
+        let call = spawn::blocking(move || {
             let outcome = span.in_scope(work);
             drop(permit);
             outcome
         });
-        task.await.unwrap_or_else(|error| {
-            tracing::error!(%error, "engine call panicked");
-            Err(NodeError::Panicked)
-        })
+        call.await?
     }
 
     /// Rejects new calls and waits at most `deadline` for running ones. Returns whether all have finished.

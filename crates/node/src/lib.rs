@@ -45,6 +45,7 @@ mod random;
 pub mod registry;
 pub mod service;
 pub mod settings;
+pub mod spawn;
 mod storage;
 pub mod trust;
 pub mod view;

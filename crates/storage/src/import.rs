@@ -254,5 +254,5 @@ fn key_of(image: &StoredImage) -> ImageKey {
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, OperationError> {
-    Ok(tokio::task::spawn_blocking(work).await.map_err(|_| NodeError::Panicked)?.map_err(NodeError::from)?)
+    Ok(node::spawn::blocking(work).await?.map_err(NodeError::from)?)
 }

@@ -208,7 +208,7 @@ async fn blocking<T: Send + 'static>(
     transfer: impl FnOnce() -> Result<T, ArtifactError> + Send + 'static,
 ) -> Result<T, OperationError> {
     let span = tracing::Span::current();
-    tokio::task::spawn_blocking(move || span.in_scope(transfer)).await.map_err(|_| NodeError::Panicked)?.map_err(failed)
+    node::spawn::blocking(move || span.in_scope(transfer)).await?.map_err(failed)
 }
 
 fn failed(error: impl Into<ArtifactError>) -> OperationError {

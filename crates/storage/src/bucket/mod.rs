@@ -234,7 +234,7 @@ pub(crate) async fn call<T: Send + 'static>(
     work: impl FnOnce(&Bucket) -> Result<T, BucketError> + Send + 'static,
 ) -> Result<T, OperationError> {
     let bucket = Arc::clone(bucket);
-    let outcome = tokio::task::spawn_blocking(move || work(&bucket)).await.map_err(|_| NodeError::Panicked)?;
+    let outcome = node::spawn::blocking(move || work(&bucket)).await?;
     outcome.map_err(failed)
 }
 

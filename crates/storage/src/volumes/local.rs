@@ -158,7 +158,7 @@ impl LocalVolumes {
         work: impl FnOnce(&node::volumes::Volumes) -> Result<T, store::StoreError> + Send + 'static,
     ) -> Result<T, NodeError> {
         let volumes = self.host.service().volumes();
-        Ok(tokio::task::spawn_blocking(move || work(&volumes)).await.map_err(|_| NodeError::Panicked)??)
+        Ok(node::spawn::blocking(move || work(&volumes)).await??)
     }
 
     pub(crate) async fn propose(&self, tenant: &Tenant, step: VolumeStep) -> Result<(), ClusterError> {

@@ -23,7 +23,6 @@ use control::State;
 use membership::background::supervise;
 use membership::directory::DirectoryRequest;
 use membership::{ClusterError, LocalNode, Membership, OperationError, peers};
-use node::NodeError;
 use node::clock::unix_ms;
 use node::registry::Metered;
 use parking_lot::Mutex;
@@ -246,7 +245,7 @@ impl Metering {
 /// Runs blocking work on the files.
 async fn on_disk<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, OperationError> {
     let failed = |error| OperationError::new(ErrorCode::Store, format!("cannot read the usage: {error}"), "check that file");
-    tokio::task::spawn_blocking(work).await.map_err(|_| NodeError::Panicked)?.map_err(failed)
+    node::spawn::blocking(work).await?.map_err(failed)
 }
 
 /// Returns the nodes that were removed or revoked, each with its recorded day or else today. A repaired node still has its files.
