@@ -184,7 +184,17 @@ impl Consensus {
     ///
     /// # Panics
     /// Never: the configuration consists of constants, all scaled by `timing`.
-    pub async fn start(node: NodeId, disk: Disk, carrier: Arc<dyn Transport>, timing: Timing) -> Result<Self, ConsensusError> {
+    pub fn start(
+        node: NodeId,
+        disk: Disk,
+        carrier: Arc<dyn Transport>,
+        timing: Timing,
+    ) -> BoxFuture<'static, Result<Self, ConsensusError>> {
+        // Boxed, so that Raft is compiled in this crate and not in each caller's.
+        Box::pin(Self::open(node, disk, carrier, timing))
+    }
+
+    async fn open(node: NodeId, disk: Disk, carrier: Arc<dyn Transport>, timing: Timing) -> Result<Self, ConsensusError> {
         let ms = |usual| u64::try_from(timing.stretch(usual).as_millis()).expect("the timeout fits in u64 milliseconds");
         let config = Config {
             cluster_name: "farfork".to_owned(),
@@ -440,15 +450,17 @@ impl Consensus {
     }
 
     /// Handles an encoded request from another member, and returns the encoded response.
-    pub async fn answer(&self, peer: Peer, request: &[u8]) -> Vec<u8> {
-        let response = match wire::decode::<Request>(request) {
-            Ok(request) => self.inner.answer(peer, request).await,
-            Err(error) => {
-                tracing::warn!(node = %peer.node, %error, "cannot decode a Raft message");
-                Response::Forbidden
-            }
-        };
-        wire::encode(&response)
+    pub fn answer<'a>(&'a self, peer: Peer, request: &'a [u8]) -> BoxFuture<'a, Vec<u8>> {
+        Box::pin(async move {
+            let response = match wire::decode::<Request>(request) {
+                Ok(request) => self.inner.answer(peer, request).await,
+                Err(error) => {
+                    tracing::warn!(node = %peer.node, %error, "cannot decode a Raft message");
+                    Response::Forbidden
+                }
+            };
+            wire::encode(&response)
+        })
     }
 
     /// Shuts this member down.
@@ -474,7 +486,15 @@ impl Inner {
     }
 
     /// Sends a request to the leader, retrying and following leader changes until there is a response or the timeout passes.
-    async fn send_to_leader(&self, request: &Request, timeout: Duration) -> Result<Response, ConsensusError> {
+    fn send_to_leader<'a>(
+        &'a self,
+        request: &'a Request,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Response, ConsensusError>> {
+        Box::pin(self.retry_until_answered(request, timeout))
+    }
+
+    async fn retry_until_answered(&self, request: &Request, timeout: Duration) -> Result<Response, ConsensusError> {
         if let Some(why) = self.stopped() {
             return Err(ConsensusError::Stopped { why });
         }
