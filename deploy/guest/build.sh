@@ -255,7 +255,7 @@ make_debians() {
 }
 
 # As the official container images of Debian are: without /etc/hosts, and with a public name server.
-test_debian_packages=nginx,python3,nodejs,openssh-server,bubblewrap,acl,nftables,iproute2
+test_debian_packages=nginx,python3,nodejs,curl,ca-certificates,openssh-server,bubblewrap,acl,nftables,iproute2
 make_test_debian() {
     need mmdebstrap mmdebstrap uidmap
     say "test-debian: installing Debian, which takes a minute"

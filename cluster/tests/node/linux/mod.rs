@@ -71,21 +71,26 @@ pub(super) const PYTHON: Shared = Shared {
 
 /// Imports a template into a node, or builds it there if it is not cached. Returns the path of the cached file.
 pub(super) fn provide(node: &Node, template: Shared) -> PathBuf {
+    provide_with(node, template.name, template.arguments)
+}
+
+/// Like [`provide`], for arguments of `template build` that are known only at run time.
+fn provide_with(node: &Node, name: &str, arguments: &[&str]) -> PathBuf {
     let facts = node.http("GET", "/v1/node", b"").json();
     let cpu = facts["cpu"]["kind"].as_str().unwrap();
     let mut is_there = false;
-    let kept = kept(template.name, template.arguments, cpu, |new| {
-        let arguments = [&["template", "build", template.name][..], template.arguments].concat();
+    let kept = kept(name, arguments, cpu, |new| {
+        let arguments = [&["template", "build", name][..], arguments].concat();
         let built = node.cli(&arguments);
         assert_eq!(built.code, Some(0), "{built:?}");
         println!("{}", built.out);
-        node.export(template.name, new);
+        node.export(name, new);
         is_there = true;
         Ok(())
     });
     let kept = kept.unwrap();
     if !is_there {
-        node.json(&["template", "import", template.name, kept.to_str().unwrap()]);
+        node.json(&["template", "import", name, kept.to_str().unwrap()]);
     }
     kept
 }
@@ -169,6 +174,11 @@ fn read_all(path: &Path, all: &mut Vec<u8>) {
 
 pub(super) fn guests() -> PathBuf {
     farfork::cli::paths::guests().unwrap()
+}
+
+/// Returns the archive of a stock Debian. Its path changes with its content.
+fn stock_debian() -> PathBuf {
+    guests().join("test-debian.tar").canonicalize().expect("run `deploy/guest/build.sh test-debian` first")
 }
 
 /// Returns the `--cpu` flag for nodes that run Linux guests.

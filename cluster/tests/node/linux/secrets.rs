@@ -5,11 +5,12 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use super::disks::only_child;
-use super::{BASE, Shared, exec, provide, sh};
+use super::{BASE, Shared, exec, provide, provide_with, sh, stock_debian};
 use crate::cluster::stage::Cluster;
 use crate::support::Node;
 
-const SANDBOX: Shared = Shared { name: "sandbox", arguments: &["--rootfs", "sandbox", "--memory", "256MiB"] };
+/// The name of the template with a stock Debian.
+const DEBIAN: &str = "debian";
 /// Has a program that records whether the CA is there as soon as it runs in a child.
 const EAGER: Shared = Shared {
     name: "eager",
@@ -52,8 +53,8 @@ const E2B: &str = r#"
 from e2b import Sandbox, Secret
 assert Secret.create('key', 'first', {'a': 'b'}).version == 1 and Secret.update('key', 'second').metadata == {'a': 'b'}
 def rules(value): return {'e2b.example.test': [{'transform': {'headers': {'Authorization': value}}}]}
-def get(box): return box.commands.run('curl -s https://e2b.example.test/', timeout=0).stdout
-with Sandbox.create('sandbox', network={'rules': rules('Bearer ' + Secret.fill('key'))}, timeout=3600) as box:
+def get(box): return box.commands.run('curl -s https://e2b.example.test/', user='root', timeout=0).stdout
+with Sandbox.create('debian', network={'rules': rules('Bearer ' + Secret.fill('key'))}, timeout=3600) as box:
     assert get(box) == 'e2b.example.test 13 0', get(box)
     assert list(box.get_info().network['rules']) == ['e2b.example.test']
     assert Secret.destroy('key') and not Secret.exists('key') and 'secret key not found' in get(box)
@@ -67,7 +68,7 @@ assert [secret.name for secret in Secret.list().next_items()] == ['api']
 /// Defines `has FILE`, which waits until a file has the CA.
 const HAS: &str = r#"set -e; has() { for _ in $(seq 600); do grep -qF -e "$(sed -n 2p $FARFORK_CA_FILE)" "$1" && return; sleep 0.1; done; false; }"#;
 
-/// `machine` is a fork of [`SANDBOX`] that trusts the CA.
+/// `machine` is a fork of [`DEBIAN`] that trusts the CA.
 fn authority_is_trusted_but_never_stored(node: &Node, machine: &str) {
     let bundle = "/etc/ssl/certs/ca-certificates.crt";
     let line = sh(node, machine, "sed -n 2p $FARFORK_CA_FILE");
@@ -118,7 +119,8 @@ fn real_secrets_reach_their_hosts_and_never_a_guest() {
         server.args(["-c", SERVER]).current_dir(&files).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     BufReader::new(server.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap();
     let node = cluster.node(0);
-    provide(node, SANDBOX);
+    let rootfs = stock_debian();
+    provide_with(node, DEBIAN, &["--rootfs", rootfs.to_str().unwrap(), "--memory", "256MiB"]);
 
     let file = files.path().join("value");
     let set = |name: &str, value: &str, more: &[&str]| {
@@ -132,7 +134,7 @@ fn real_secrets_reach_their_hosts_and_never_a_guest() {
     );
     assert_eq!(set("api", &format!("\u{feff}{VALUE}\r\n"), &hosts).code, Some(0));
     assert_eq!(set("other/api", "theirs", &["--host", "free.example.test"]).code, Some(0));
-    let fork = |more: &[&str]| only_child(&node.json(&[&["fork", SANDBOX.name, "--network"], more].concat()));
+    let fork = |more: &[&str]| only_child(&node.json(&[&["fork", DEBIAN, "--network"], more].concat()));
     let id = fork(&["--on", "node-0"]);
     let stock_curl = |machine: &str, arguments: &str| exec(node, machine, &format!("curl -sS {arguments} 2>&1")).out;
     // Loading the whole CA bundle takes seconds on the software CPU.
@@ -173,7 +175,7 @@ fn real_secrets_reach_their_hosts_and_never_a_guest() {
     }
     let branch = only_child(&node.json(&["branch", &id, "--network", "--on", "node-1"]));
     assert_eq!(stock_curl(&branch, &direct), with_key);
-    let task = node.cli(&["run", SANDBOX.name, "-n", "1", "--network", "--", "printenv", "SSL_CERT_FILE"]);
+    let task = node.cli(&["run", DEBIAN, "-n", "1", "--network", "--", "printenv", "SSL_CERT_FILE"]);
     assert!(task.out.contains("ca-certificates.crt"), "{task:?}");
 
     authority_is_trusted_but_never_stored(node, &id);

@@ -9,7 +9,7 @@ use chaos::network::Network;
 use serde_json::{Value, json};
 
 use super::main_process::{interrupt, start_eval};
-use super::{cpu, eval, exec, guests, in_time, node, sh};
+use super::{cpu, eval, exec, in_time, node, sh, stock_debian};
 use crate::support::{Node, PROGRAM, ids};
 
 /// Environment variable that names a JSONL file in HumanEval's format, to grade instead of the built-in records.
@@ -32,7 +32,7 @@ print(text)
 
 /// Writes, in the format of `docker save`, a Debian image with an extra layer that has content in /run and /tmp.
 fn image(directory: &Path) -> PathBuf {
-    let debian = guests().join("test-debian.tar").canonicalize().expect("run `deploy/guest/build.sh test-debian` first");
+    let debian = stock_debian();
     let saved = directory.join("saved");
     fs::create_dir(&saved).unwrap();
     fs::copy(debian, saved.join("debian.tar")).unwrap();
