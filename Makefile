@@ -55,7 +55,7 @@ CARGO_HOME ?= $(HOME)/.cargo
 export PATH := $(CARGO_HOME)/bin:$(NODE_BIN):$(PATH):/usr/sbin:/sbin
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-guest demo-program check test test-integrations test-all test-inputs test-programs integration-inputs integration-programs setup-test setup-lint test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build client wheel guest sandboxes package image release check-chart test-kubernetes test-release bench chaos soak terminal-bench verify lint fix audit fuzz
+.PHONY: help demo demo-guest demo-program check test test-integrations test-all test-inputs test-programs integration-inputs integration-programs setup-test setup-lint test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build client wheel guest sandboxes package image release check-chart test-kubernetes test-release bench chaos soak terminal-bench verify lint lint-builds fix audit fuzz
 
 help: ## print this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 14
@@ -80,17 +80,16 @@ demo-program:
 
 check: setup-test setup-lint check-python check-web ## run before each commit (minutes): format, lints, import rules, fast tests, and one test each of a fork, the jail, a remote fork and a job on three nodes
 	cargo fmt --all --check
-	@$(PROGRESS) clippy cargo clippy --workspace --all-targets --all-features -- --deny warnings
 	cargo xtask verify
 	@cargo xtask test quick
 
-test: setup-build ## install what the tests need, then run the lints and all tests but the longest and those with outside tools
+test: setup-build ## install what the tests need, then run clippy and all tests but the longest and those with outside tools
 	@$(PREPARE) test-inputs test-programs
-	@cargo xtask test core --lint
+	@cargo xtask test core
 
-test-integrations: setup-build ## run the tests with outside tools: SDKs, a browser, Docker's clients, S3, Ansible, Helm, the last release; needs micromamba
+test-integrations: setup-build ## run the tests with outside tools (SDKs, a browser, Docker's clients, S3, Ansible, Helm, the last release) and the other lints; needs micromamba
 	@$(PREPARE) integration-inputs integration-programs
-	@cargo xtask test integrations
+	@cargo xtask test integrations --lint
 
 test-all: setup-build ## run `test` and `test-integrations` in one pass (what CI runs)
 	@$(PREPARE) integration-inputs integration-programs
@@ -98,16 +97,16 @@ test-all: setup-build ## run `test` and `test-integrations` in one pass (what CI
 
 # MAKEFLAGS is unset so that the make and cargo of these steps are not limited to two jobs.
 test-inputs:
-	@env -u MAKEFLAGS $(MAKE) --no-print-directory setup-test check-python guest
+	@env -u MAKEFLAGS $(MAKE) --no-print-directory setup-test setup-python guest
 	@./deploy/guest/build.sh test-debian >/dev/null
 
 test-programs: setup-lint
 	cargo fmt --all --check
 	@env -u MAKEFLAGS cargo xtask verify
-	@env -u MAKEFLAGS $(PROGRESS) "compiling tests" cargo test --workspace --all-features --no-run
+	@env -u MAKEFLAGS cargo xtask compile
 
 integration-inputs: test-inputs
-	@env -u MAKEFLAGS $(MAKE) --no-print-directory setup setup-deploy setup-sdks check-web check-workflows check-chart sandboxes
+	@env -u MAKEFLAGS $(MAKE) --no-print-directory setup setup-deploy setup-sdks check-python check-web check-workflows check-chart sandboxes
 
 integration-programs: test-programs
 	@env -u MAKEFLAGS ./cluster/tests/released.sh $(LAST_RELEASE) >/dev/null
@@ -145,7 +144,7 @@ setup-sdks: setup-python setup-web ## install what the tests of clients and the 
 check-python: setup-python ## check format, lints and types of the Python code
 	"$(PYTHON_TOOLS)/ruff" format --check --quiet
 	"$(PYTHON_TOOLS)/ruff" check --quiet
-	"$(PYTHON_TOOLS)/mypy"
+	"$(PYTHON_TOOLS)/mypy" --cache-dir "$${CARGO_TARGET_DIR:-target}/mypy"
 
 check-web: setup-web ## check lints and types of the TypeScript client, the dashboard and their tests
 	@# The client's types are generated anew, so it is always checked against the current docs/openapi.json.
@@ -166,9 +165,9 @@ check-chart: ## lint the Helm chart and check its schema, with Helm from the PAT
 		if command -v helm >/dev/null; then ./deploy/helm/check.sh; \
 		else echo "SKIPPED: chart: install Helm, or micromamba to get it with" >&2 && [ "$${CI:-}" != true ]; fi
 
-test-kubernetes: setup setup-python guest ## test the image and the chart on a Kubernetes in namespaces of its own; needs root, micromamba and cgroup v1
+test-kubernetes: setup setup-lint setup-python guest ## test the image and the chart on a Kubernetes in namespaces of its own; needs root, micromamba and cgroup v1
 	@HELM_VERSION=$(HELM_VERSION) KUBERNETES='$(KUBERNETES)' ./deploy/setup.sh image helm kubernetes
-	@$(PROGRESS) "compiling farfork" cargo build --workspace --all-features --bins --tests
+	@cargo xtask compile
 	./cluster/tests/kubernetes/image.sh "$${CARGO_TARGET_DIR:-target}/debug/farfork" target/kubernetes/image.tar
 	./cluster/tests/kubernetes/lab.sh target/kubernetes "$(PYTHON_TOOLS)/pytest" -xv --durations=0 -p no:cacheprovider cluster/tests/kubernetes
 
@@ -249,7 +248,7 @@ chaos: setup-build guest ## start a test cluster, inject rounds of faults, and c
 	@target="$${CARGO_TARGET_DIR:-target}/quick" && \
 		"$$target/farfork-chaos" run --new 3 --farfork "$$target/farfork" --report target/chaos $(CHAOS_ARGS)
 
-soak: setup setup-deploy setup-sdks guest sandboxes wheel ## run all tests, including the long ones, with full iteration counts, for about two hours for each seed; resumable; writes target/soak/soak.json (SEEDS=1 SOAK_ARGS="--only TEXT")
+soak: setup setup-lint setup-deploy setup-sdks guest sandboxes wheel ## run all tests, including the long ones, with full iteration counts, for about two hours for each seed; resumable; writes target/soak/soak.json (SEEDS=1 SOAK_ARGS="--only TEXT")
 	@INSPECT='$(INSPECT)' SWE='$(SWE)' ./deploy/setup.sh inspect swe newest-sdks
 	./deploy/guest/build.sh python-tests test-debian
 	for commit in $(LAST_RELEASE) $(OLDER_RELEASES); do ./cluster/tests/released.sh $$commit || exit; done
@@ -271,10 +270,13 @@ verify: lint ## check format, lints, import rules, where unsafe is used, file le
 	cargo fmt --all --check
 	cargo xtask verify
 
-lint: setup-build setup-lint ## run clippy on the default build, on the client-only build, and then on all targets and features
+lint: lint-builds ## run clippy on the default build, on the client-only build, and then on all targets and features
+	@$(PROGRESS) clippy cargo clippy --workspace --all-targets --all-features -- --deny warnings
+
+# The builds that users get. The tests' own build has all targets and features, and is compiled by clippy.
+lint-builds: setup-build setup-lint
 	@$(PROGRESS) clippy cargo clippy --workspace -- --deny warnings
 	@$(PROGRESS) clippy cargo clippy --package farfork --no-default-features -- --deny warnings
-	@$(PROGRESS) clippy cargo clippy --workspace --all-targets --all-features -- --deny warnings
 
 fix: setup-build setup-lint ## format the code and apply clippy's fixes
 	@$(PROGRESS) clippy cargo clippy --workspace --all-targets --all-features --fix --allow-dirty --allow-staged

@@ -2,6 +2,7 @@
 
 use std::env;
 use std::ffi::OsStr;
+use std::path::Path;
 use std::process::Command;
 
 /// Returns a command without the `CARGO_PKG_*` and `CARGO_MANIFEST_*` variables that cargo sets for xtask.
@@ -15,6 +16,13 @@ pub(crate) fn command(program: impl AsRef<OsStr>) -> Command {
             command.env_remove(name);
         }
     }
+    command
+}
+
+/// Like [`command`], for a command that builds the tests. Clippy compiles the workspace's crates, and fails on a warning.
+pub(crate) fn linting_command(root: &Path, program: impl AsRef<OsStr>) -> Command {
+    let mut command = command(program);
+    command.current_dir(root).env("RUSTC_WORKSPACE_WRAPPER", root.join("xtask/clippy.sh"));
     command
 }
 

@@ -33,12 +33,14 @@ enum Task {
     Verify,
     /// Build the manual as a website in target/docs
     Docs,
+    /// Compile the tests and the programs that they run, with clippy
+    Compile,
     /// Run a suite of tests and list every skip; with CI=true, a skip that is not in .config/allowed-skips fails the run
     Test {
         /// Tests to run
         #[arg(value_enum, default_value = "core")]
         suite: suite::Suite,
-        /// Also run `make lint`, at the lowest priority
+        /// Also run `make lint-builds`, at the lowest priority
         #[arg(long)]
         lint: bool,
     },
@@ -80,6 +82,7 @@ fn main() -> ExitCode {
     let outcome = match Task::parse() {
         Task::Verify => verify(),
         Task::Docs => docs::run(&root()),
+        Task::Compile => nextest::list(&root()).map(|_| true),
         Task::Test { suite, lint } => suite::run(suite, lint),
         Task::CpuTime { command } => cpu_time::run(&command),
         Task::Soak { seeds, only } => soak::run(seeds, only.as_deref()),

@@ -37,12 +37,12 @@ impl Test {
 
 /// Builds the tests and lists them.
 pub(crate) fn list(root: &Path) -> Result<Vec<Test>> {
-    let mut command = crate::cargo::command(root.join("deploy/progress.sh"));
-    command.current_dir(root).stderr(Stdio::inherit());
+    let mut command = crate::cargo::linting_command(root, root.join("deploy/progress.sh"));
+    command.stderr(Stdio::inherit());
     command.args(["compiling tests", "cargo", "nextest", "list", "--workspace", "--all-features"]);
     command.args(["--message-format", "json"]);
     let output = command.output().context("cargo nextest list")?;
-    ensure!(output.status.success(), "the tests do not compile");
+    ensure!(output.status.success(), "the tests do not compile, or clippy has found a problem");
     let json: serde_json::Value = serde_json::from_slice(&output.stdout).context("cannot parse nextest's test list")?;
     let suites = json["rust-suites"].as_object().context("rust-suites")?;
     let mut tests = Vec::new();
@@ -62,8 +62,8 @@ pub(crate) fn list(root: &Path) -> Result<Vec<Test>> {
 pub(crate) fn run(root: &Path, profile: &str) -> Result<Command> {
     let binaries = root.join("target/nextest/binaries.json");
     fs::create_dir_all(root.join("target/nextest"))?;
-    let mut listing = crate::cargo::command("cargo");
-    listing.current_dir(root).args(["nextest", "list", "--workspace", "--all-features", "--list-type", "binaries-only"]);
+    let mut listing = crate::cargo::linting_command(root, "cargo");
+    listing.args(["nextest", "list", "--workspace", "--all-features", "--list-type", "binaries-only"]);
     listing.args(["--message-format", "json"]).stdout(File::create(&binaries)?);
     ensure!(listing.status().context("cargo nextest list")?.success(), "the tests do not compile");
     let mut command = crate::cargo::command("cargo");

@@ -85,7 +85,8 @@ pub(crate) fn run(suite: Suite, with_lint: bool) -> Result<bool> {
         background.push(Background::start(&root, "computing-tests", computing.args(["-E", COMPUTING]))?);
     }
     if with_lint {
-        background.push(Background::start(&root, "lint", Command::new("make").args(["--no-print-directory", "lint"]))?);
+        let mut make = Command::new("make");
+        background.push(Background::start(&root, "lint", make.args(["--no-print-directory", "lint-builds"]))?);
     }
 
     // Wait for every command before an error is returned, so that none keeps running.
