@@ -26,6 +26,7 @@ mod push;
 mod real;
 mod references;
 mod remote;
+mod rights;
 mod schemathesis;
 mod secrets;
 mod store_api;

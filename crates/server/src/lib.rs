@@ -80,6 +80,8 @@ pub use api::VERSION;
 pub use api::status::status;
 pub use app::{App, Limits};
 pub use peers::ForMembers;
+#[cfg(feature = "testing")]
+pub use routes::is_permitted;
 pub use routes::{openapi_json, who_may};
 pub use server::{Access, serve};
 pub use socket::{Socket, SocketError};

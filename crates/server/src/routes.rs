@@ -4,7 +4,7 @@
 //! document and the table of rights are all derived from that line.
 
 use std::any::Any;
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use ::machines::history::HistoryRequest;
@@ -46,7 +46,11 @@ const READ: Need = Need::Level(Level::Read);
 const SUBMIT: Need = Need::Level(Level::Submit);
 const ADMIN: Need = Need::Level(Level::Admin);
 
-static ROUTES: LazyLock<Routes> = LazyLock::new(declare_routes);
+/// Returns the table of routes. A `LazyLock` would refer to all handlers from a static, and so compile them into the unit tests.
+fn table() -> &'static Routes {
+    static ROUTES: OnceLock<Routes> = OnceLock::new();
+    ROUTES.get_or_init(declare_routes)
+}
 
 fn declare_routes() -> Routes {
     let mut routes = Routes { router: OpenApiRouter::with_openapi(description::base()), rights: RouteRights::default() };
@@ -214,13 +218,13 @@ impl Routes {
 /// Returns the OpenAPI document of the API, as in `docs/openapi.json`.
 #[must_use]
 pub fn openapi_json() -> String {
-    description::to_json(ROUTES.router.get_openapi().clone())
+    description::to_json(table().router.get_openapi().clone())
 }
 
 /// Describes who may use a route, in Markdown for the API reference.
 #[must_use]
 pub fn who_may(method: &Method, route: &str) -> &'static str {
-    match ROUTES.rights.need(method, route) {
+    match table().rights.need(method, route) {
         Need::Level(Level::Read) => "`read`",
         Need::Level(Level::Submit) => "`submit`",
         Need::Level(Level::Admin) => "`admin`",
@@ -230,9 +234,16 @@ pub fn who_may(method: &Method, route: &str) -> &'static str {
     }
 }
 
+/// Returns whether a caller may use a route.
+#[cfg(feature = "testing")]
+#[must_use]
+pub fn is_permitted(caller: &Caller, method: &Method, route: &str) -> bool {
+    table().rights.need(method, route).check(caller).is_ok()
+}
+
 /// Returns the router with all routes. The connection must add the [`Caller`] to each request.
 pub(crate) fn router(app: App) -> Router {
-    let routes: &'static Routes = &ROUTES;
+    let routes = table();
     let router = with_fallbacks(routes.router.clone().into())
         .layer(middleware::from_fn_with_state(app.clone(), forward::to_machines_node))
         .layer(middleware::from_fn_with_state(app.clone(), names::of_machines))
@@ -299,85 +310,4 @@ fn panicked(panic: Box<dyn Any + Send>) -> Response {
     let message = panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref::<String>().map(String::as_str));
     tracing::error!(message, "a handler panicked");
     ApiError::internal().into_response()
-}
-
-#[cfg(test)]
-mod tests {
-    use api::Who;
-    use control::state::Rights;
-    use types::Name;
-
-    use super::*;
-
-    fn user(level: Level, tenant: Option<&str>) -> Caller {
-        let rights = Rights { level, tenant: tenant.map(|tenant| tenant.parse().unwrap()) };
-        Caller { who: Who::User(Name::parse("ann").unwrap()), rights: Some(rights), is_owner: false }
-    }
-
-    #[test]
-    fn routes_require_their_levels() {
-        let (get, head, post, delete) = (Method::GET, Method::HEAD, Method::POST, Method::DELETE);
-        // One caller per access level, in the order of the rights table's columns: read, submit, admin of one tenant, admin of
-        // all tenants.
-        let callers = [
-            user(Level::Read, Some("team-7")),
-            user(Level::Submit, Some("team-7")),
-            user(Level::Admin, Some("team-7")),
-            user(Level::Admin, None),
-        ];
-        let table = [
-            (&get, "/v1/machines", [true; 4]),
-            (&post, "/v1/forks", [false, true, true, true]),
-            (&delete, "/v1/machines/{id}", [false, true, true, true]),
-            (&get, "/v1/machines/{id}", [true; 4]),
-            (&post, "/v1/templates", [false, false, true, true]),
-            (&delete, "/v1/templates/{name}", [false, false, true, true]),
-            (&delete, "/v1/images/{id}", [false, true, true, true]),
-            (&post, "/v1/images/{id}/save", [false, false, true, true]),
-            (&get, "/v1/templates/{name}/archive", [false, false, true, true]),
-            (&post, "/v1/templates/{name}/derive", [false, false, true, true]),
-            (&get, "/v1/store", [true; 4]),
-            (&get, "/v1/store/objects", [true; 4]),
-            (&post, "/v1/store/gc", [false, false, true, true]),
-            (&post, "/v1/store/scrub", [false, false, true, true]),
-            (&get, "/v1/cluster", [false, false, false, true]),
-            (&get, "/v1/nodes/{id}", [true; 4]),
-            (&delete, "/v1/nodes/{id}", [false, false, false, true]),
-            (&post, "/v1/users", [false, false, false, true]),
-            (&post, "/v1/what/comes/next", [false, false, false, true]),
-            (&get, "/v1/trust", [false; 4]),
-            (&head, "/v1/audit", [false; 4]),
-            (&head, "/v1/machines", [false, false, false, true]),
-            (&head, "/v1/templates/{name}/archive", [false, false, true, true]),
-            (&get, "/v1/forks", [false, true, true, true]),
-            (&post, "/v1/jobs", [false, true, true, true]),
-            (&delete, "/v1/jobs/{id}", [false, true, true, true]),
-            (&get, "/v1/jobs/{id}/results", [true; 4]),
-        ];
-        for (method, route, may) in table {
-            assert_eq!(
-                callers.each_ref().map(|caller| ROUTES.rights.need(method, route).check(caller).is_ok()),
-                may,
-                "{method} {route}"
-            );
-            assert!(ROUTES.rights.need(method, route).check(&Caller::of_host(0, true, true)).is_ok());
-            assert!(ROUTES.rights.need(method, route).check(&Caller::of_host(7, false, false)).is_err());
-        }
-    }
-
-    #[test]
-    fn routes_between_nodes_refuse_users_with_any_method() {
-        for route in [
-            MachineRequest::PATH,
-            HistoryRequest::PATH,
-            e2b::FORWARDED_PATH,
-            "/v1/between/outputs",
-            "/v1/between/payloads/{digest}",
-            "/v1/between/jobs/{job}",
-        ] {
-            for method in [Method::GET, Method::HEAD, Method::POST, Method::PUT, Method::DELETE] {
-                assert_eq!(ROUTES.rights.need(&method, route), Need::Node, "{method} {route}");
-            }
-        }
-    }
 }
