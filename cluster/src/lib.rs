@@ -4,6 +4,10 @@
 //! `cli -> api::client -> server -> coordinator::operations -> node::Host -> node::service -> node::engine`, and only its response
 //! travels back up.
 #![forbid(unsafe_code)]
+#![deny(clippy::print_stderr)]
+
+#[macro_use]
+mod stderr;
 
 pub mod cli;
 

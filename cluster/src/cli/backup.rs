@@ -251,7 +251,7 @@ pub(super) async fn create(arguments: Arguments, context: &Context) -> Result<Ex
         }
         text + &problems(UNCOUNTED, uncounted) + &problems("missing", &backup.missing)
     });
-    warning.iter().for_each(|warning| eprintln!("warning: {}", one_line(warning)));
+    warning.iter().for_each(|warning| stderr_line!("warning: {}", one_line(warning)));
     finish(printed, backup.missing.is_empty() && !retention_failed)
 }
 
@@ -293,7 +293,7 @@ pub(super) async fn restore(arguments: RestoreArguments, context: &Context) -> R
     });
 
     if *named_skipped > 0 && skipped.iter().any(|object| matches!(object.kind.as_str(), "template" | "tag" | "volume")) {
-        eprintln!("hint: to get the backup's version beside the cluster's, give --as with a name that is free");
+        stderr_line!("hint: to get the backup's version beside the cluster's, give --as with a name that is free");
     }
     finish(printed, failed.is_empty() && *named_skipped == 0)
 }
@@ -317,7 +317,7 @@ pub(super) fn run_offline(command: Command, output: Output) -> Result<ExitCode, 
             let missing = manifest.describe().missing;
             let raw = json!({ "objects": objects, "missing": missing }).to_string();
             output.answer(raw.as_bytes(), || {
-                eprint!("{}", problems("missing", &missing));
+                stderr_text!("{}", problems("missing", &missing));
                 let rows = objects.into_iter().map(|ListedObject { kind, name, machine }| [kind, name, or_dash(machine)]);
                 table(["KIND", "NAME", "MACHINE"], &[], rows.collect())
             })?;
@@ -356,7 +356,7 @@ fn prune(output: Output, run: impl FnOnce() -> Result<Pruned, BackupError>) -> R
         format!("backups removed: {}; freed {}\n{}", removed.len(), size::bytes(freed_bytes), problems(UNCOUNTED, &uncounted))
     });
     if let Some(warning) = &warning {
-        eprintln!("warning: {}", one_line(warning));
+        stderr_line!("warning: {}", one_line(warning));
     }
     finish(printed, warning.is_none())
 }

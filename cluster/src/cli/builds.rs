@@ -124,7 +124,7 @@ pub(super) async fn run(
         if !is_node_failure(&error) || since.elapsed() > RETRY_TIMEOUT {
             return Err(error.into());
         }
-        eprintln!("{}", printable(&format!("warning: the build was interrupted: {error}; retrying")));
+        stderr_line!("{}", printable(&format!("warning: the build was interrupted: {error}; retrying")));
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }
@@ -158,12 +158,12 @@ impl Printer {
         match (event, self.verbosity) {
             (BuildEvent::Warning(text), _) => {
                 self.end_line();
-                eprintln!("warning: {}", printable(&text));
+                stderr_line!("warning: {}", printable(&text));
             }
             (_, Verbosity::Quiet) => {}
             (BuildEvent::Step(text), Verbosity::Log) => {
                 self.end_line();
-                eprintln!("==> {}", printable(&text));
+                stderr_line!("==> {}", printable(&text));
             }
             (BuildEvent::Step(text), _) => {
                 self.spin(text.clone());
@@ -174,7 +174,7 @@ impl Printer {
                 self.spinner = None;
                 self.is_mid_line = !text.ends_with(['\n', '\r']);
                 // Progress bars redraw their line with a carriage return.
-                eprint!("{}", printable(&text.replace("\r\n", "\n").replace('\r', "\n")));
+                stderr_text!("{}", printable(&text.replace("\r\n", "\n").replace('\r', "\n")));
             }
             _ => {}
         }
@@ -193,7 +193,7 @@ impl Printer {
     fn end_line(&mut self) {
         self.spinner = None;
         if std::mem::take(&mut self.is_mid_line) {
-            eprintln!();
+            stderr_line!();
         }
     }
 }

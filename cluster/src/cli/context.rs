@@ -117,10 +117,10 @@ pub(crate) fn run(arguments: Arguments, socket: Option<PathBuf>, output: Output)
         }
     }
     if contexts.current.is_some() && std::env::var_os("FARFORK_SOCKET").is_some() {
-        eprintln!("note: FARFORK_SOCKET is set and overrides the current context; unset it to use the context");
+        stderr_line!("note: FARFORK_SOCKET is set and overrides the current context; unset it to use the context");
     }
     if contexts.current.as_deref() == Some(UP) && has_default_node() {
-        eprintln!("note: the node at the default socket takes precedence over {UP}; give --context {UP} to use that");
+        stderr_line!("note: the node at the default socket takes precedence over {UP}; give --context {UP} to use that");
     }
     let listed: Vec<Listed<'_>> = contexts.contexts.iter().map(|(name, entry)| listed(name, entry, &contexts)).collect();
     let raw = serde_json::to_vec(&listed).expect("the value serializes to JSON");

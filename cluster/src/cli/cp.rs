@@ -89,7 +89,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
             let notes = put(&from, &id, path, context).await?;
             drop(progress);
             for note in notes {
-                eprintln!("{}", output::one_line(&note));
+                stderr_line!("{}", output::one_line(&note));
             }
         }
         (Location::Guest { id, path }, Location::Local(to)) => {

@@ -45,10 +45,10 @@ pub(crate) async fn run(Arguments { port, no_open }: Arguments, context: &Contex
             let opened =
                 Command::new("xdg-open").arg(&url).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
             if !opened.is_ok_and(|status| status.success()) {
-                eprintln!("warning: cannot start a browser with xdg-open; open the address yourself");
+                stderr_line!("warning: cannot start a browser with xdg-open; open the address yourself");
             }
         });
     }
-    eprintln!("serving the dashboard of {}; Ctrl-C stops it", context.client.target_name());
+    stderr_line!("serving the dashboard of {}; Ctrl-C stops it", context.client.target_name());
     match proxy::serve(listener, context.client.clone()).await.map_err(failed)? {}
 }

@@ -108,12 +108,12 @@ pub(crate) async fn diff(arguments: DiffArguments, context: &Context) -> Result<
         // `patch` and `git apply` create files without the executable bits.
         let new_program = change.new.as_ref().filter(|new| change.old.is_none() && new.mode & 0o111 != 0);
         if change.patch.is_none() || !details(change).is_empty() {
-            eprint!("{}", line(change));
+            stderr_text!("{}", line(change));
         } else if let Some(new) = new_program {
-            eprintln!("{}  (mode {:o}, which is not in the patch)", line(change).trim_end(), new.mode);
+            stderr_line!("{}  (mode {:o}, which is not in the patch)", line(change).trim_end(), new.mode);
         }
     }
-    eprint!("{effects}");
+    stderr_text!("{effects}");
     Ok(Code::Ok.into())
 }
 
@@ -127,7 +127,7 @@ pub(crate) async fn merge(arguments: MergeArguments, context: &Context) -> Resul
     drop(progress);
     let (merged, into) = (&answer.value, shown_as(&given, answer.value.into));
     print_left_out(&merged.left_out, context);
-    merged.warning.iter().for_each(|warning| eprintln!("warning: {}", one_line(warning)));
+    merged.warning.iter().for_each(|warning| stderr_line!("warning: {}", one_line(warning)));
     context.output.answer(&answer.raw, || {
         let conflicts = merged.conflicts.iter().map(|conflict| {
             let why = match conflict.reason.as_str() {
@@ -170,7 +170,7 @@ fn print_left_out(left_out: &BTreeMap<String, String>, context: &Context) {
             "missing" => "no such path",
             other => other,
         };
-        eprintln!("left out  {}  ({})", one_line(path), one_line(why));
+        stderr_line!("left out  {}  ({})", one_line(path), one_line(why));
     }
 }
 

@@ -51,7 +51,7 @@ pub struct Arguments {
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
     let Arguments { listen, ram, vcpus, copy_binds, command } = arguments;
-    let warn = |text: &str| eprintln!("warning: {}", printable(text));
+    let warn = |text: &str| stderr_line!("warning: {}", printable(text));
     let settings = Settings { size: Size { memory_bytes: ram, vcpus }, copies_binds: copy_binds, warn };
     let server = Server::connect(context.client.clone(), settings).await?;
     let directory = listen
@@ -116,7 +116,7 @@ async fn supervise(command: &[OsString], variables: &[(&str, String)]) -> Result
     let mut child = match child.spawn() {
         Ok(child) => child,
         Err(error) => {
-            eprintln!("{}", printable(&format!("error: cannot run {}: {error}", program.display())));
+            stderr_line!("{}", printable(&format!("error: cannot run {}: {error}", program.display())));
             return Ok(ExitCode::from(if error.kind() == ErrorKind::NotFound { 127 } else { 126 }));
         }
     };

@@ -113,7 +113,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         }
         if !evaluated.ok {
             let text = if evaluated.traceback.is_empty() { evaluated.error } else { evaluated.traceback };
-            eprintln!("{}", printable(text.trim_end()));
+            stderr_line!("{}", printable(text.trim_end()));
         }
     }
 

@@ -81,7 +81,7 @@ pub(crate) async fn run(
             _ => return Err(error.into()),
         }
         if failures == Some(1) {
-            eprintln!("warning: the connection to the node was lost; reconnecting");
+            stderr_line!("warning: the connection to the node was lost; reconnecting");
         }
         tokio::time::sleep(RECONNECT_DELAY).await;
     }

@@ -55,7 +55,7 @@ pub(super) fn print_outputs(children: &[Child]) -> Result<(), CliError> {
     for child in children {
         let id = short(child.id.as_uuid());
         if let Some(error) = &child.exec_error {
-            eprintln!("{}", printable(&format!("error: {id}: {}\n  try: {}", error.message, error.remedy)));
+            stderr_line!("{}", printable(&format!("error: {id}: {}\n  try: {}", error.message, error.remedy)));
         }
         let Some(result) = &child.exec else { continue };
         let mut stdout = decode(&result.stdout);
@@ -67,10 +67,10 @@ pub(super) fn print_outputs(children: &[Child]) -> Result<(), CliError> {
         // There is nowhere to report that standard error is closed.
         std::io::stderr().write_all(&decode(&result.stderr)).unwrap_or_default();
         if result.truncated {
-            eprintln!("error: {id}: the output was cut off\n  try: use `farfork exec`, which has no limit");
+            stderr_line!("error: {id}: the output was cut off\n  try: use `farfork exec`, which has no limit");
         }
         if result.timed_out {
-            eprintln!("error: {id}: the program timed out\n  try: raise --timeout, or use `farfork exec`");
+            stderr_line!("error: {id}: the program timed out\n  try: raise --timeout, or use `farfork exec`");
         }
     }
     Ok(())

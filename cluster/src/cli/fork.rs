@@ -287,7 +287,7 @@ pub(super) async fn finish(answer: &Parsed<ForkAnswer>, shown: Shown, context: &
     };
 
     let printed = if shown.has_program && context.output == Output::Table {
-        eprint!("{}", printable(&text()));
+        stderr_text!("{}", printable(&text()));
         first_command::print_outputs(&report.children)
     } else {
         context.output.deliver(&answer.raw, text)
@@ -299,7 +299,7 @@ pub(super) async fn finish(answer: &Parsed<ForkAnswer>, shown: Shown, context: &
         stages(&report.children);
     }
     let warnings: std::collections::BTreeSet<&String> = report.children.iter().flat_map(|child| &child.warnings).collect();
-    warnings.into_iter().for_each(|warning| eprintln!("warning: {}", printable(warning)));
+    warnings.into_iter().for_each(|warning| stderr_line!("warning: {}", printable(warning)));
     let code = finish_partial(report.children.is_empty(), &report.failures);
     Ok(if shown.has_program { first_command::exit_code(report, is_stdout_closed) } else { code })
 }
@@ -309,10 +309,10 @@ pub(super) fn finish_partial(none_done: bool, failures: &[Failure]) -> ExitCode 
     /// Maximum number of failures to print.
     const SHOWN_MAX: usize = 10;
     for failure in failures.iter().take(SHOWN_MAX) {
-        eprintln!("{}", printable(&format!("error: {}: {}\n  try: {}", failure.id, failure.message, failure.remedy)));
+        stderr_line!("{}", printable(&format!("error: {}: {}\n  try: {}", failure.id, failure.message, failure.remedy)));
     }
     if failures.len() > SHOWN_MAX {
-        eprintln!("error: and {} more", failures.len() - SHOWN_MAX);
+        stderr_line!("error: and {} more", failures.len() - SHOWN_MAX);
     }
     match (failures.is_empty(), none_done) {
         (true, _) => types::ExitCode::Ok.into(),

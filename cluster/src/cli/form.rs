@@ -103,7 +103,7 @@ async fn wait_for_voters(arguments: &Arguments, candidate: &Candidate) -> Result
             }
             Outcome::Wait(cause) if cause == reported => {}
             Outcome::Wait(cause) => {
-                eprintln!("waiting: {cause}");
+                stderr_line!("waiting: {cause}");
                 reported = cause;
             }
         }

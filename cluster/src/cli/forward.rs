@@ -85,7 +85,7 @@ async fn serve(listener: &TcpListener, id: &str, port: u16, context: &Context) {
             },
             Some(passed) = connections.next() => {
                 if let Err(error) = passed {
-                    eprintln!("{}", printable(&format!("error: {error}")));
+                    stderr_line!("{}", printable(&format!("error: {error}")));
                 }
             }
         }

@@ -3,13 +3,14 @@
 use std::process::ExitCode;
 
 use clap::Args;
+use control::state::Level;
 use futures_util::StreamExt;
 
 use super::Context;
 use super::error::CliError;
 use super::fork::finish_partial;
 use super::names::machine;
-use super::output::short;
+use super::output::{one_line, short};
 use super::progress::Progress;
 use api::ErrorCode;
 use api::client::ClientError;
@@ -64,6 +65,11 @@ pub(crate) async fn remove(RemoveArguments { ids, force }: RemoveArguments, cont
     let kill = async |given: String| (context.client.kill(&KillRequest { ids: vec![given.clone()], all: false }).await, given);
     let outcomes: Vec<_> = futures_util::stream::iter(ids).map(kill).buffered(CONCURRENCY).collect().await;
     let (mut answer, mut removed) = (KillAnswer { killed: Vec::new(), failures: Vec::new() }, String::new());
+    let is_unknown = |error: &ClientError| error.body().is_one_of(&[ErrorCode::UnknownMachine]);
+    if outcomes.iter().any(|(outcome, _)| outcome.as_ref().is_err_and(is_unknown)) {
+        warn_of_lost_nodes(context).await;
+    }
+
     for (outcome, given) in outcomes {
         match outcome {
             Ok(killed) => answer.killed.extend(killed.value.killed),
@@ -79,4 +85,21 @@ pub(crate) async fn remove(RemoveArguments { ids, force }: RemoveArguments, cont
     let none_done = removed.is_empty();
     context.output.answer(&serde_json::to_vec(&answer).expect("the value serializes to JSON"), || removed)?;
     Ok(finish_partial(none_done, &answer.failures))
+}
+
+/// Warns that a machine which no node knows may be on the disk of one that is down.
+async fn warn_of_lost_nodes(context: &Context) {
+    // Only admins of all tenants may list the nodes, and a denied request would be written to the audit log.
+    let Ok(caller) = context.client.whoami().await else { return };
+    if caller.value.level != Level::Admin || caller.value.tenant.is_some() {
+        return;
+    }
+
+    let Ok(cluster) = context.client.cluster(true).await else { return };
+    for node in cluster.value.nodes.iter().filter(|node| node.life == "lost") {
+        stderr_line!(
+            "warning: node {} is down; a machine that it has saved in a stop resumes when it is back",
+            one_line(&node.name)
+        );
+    }
 }

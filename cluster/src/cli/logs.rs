@@ -47,7 +47,7 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
         has_answered = true;
         let (dropped_bytes, text) = shown.advance(&answer.value.console);
         if dropped_bytes > 0 {
-            eprintln!("{dropped_bytes} bytes were dropped before this");
+            stderr_line!("{dropped_bytes} bytes were dropped before this");
         }
         // A serial port ends its lines with CRLF.
         context.output.deliver(&answer.raw, || text.replace("\r\n", "\n"))?;

@@ -90,16 +90,16 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
     })?;
     if context.output == Output::Table {
         for node in unheard {
-            eprintln!("warning: node {} did not respond; its machines are not listed", nodes.get(Some(*node)));
+            stderr_line!("warning: node {} did not respond; its machines are not listed", nodes.get(Some(*node)));
         }
         for id in saved {
-            eprintln!(
+            stderr_line!(
                 "warning: machine {} was saved in a stop; it resumes once its node reaches a quorum",
                 short(id.as_uuid())
             );
         }
         if let Some(next) = answer.value.next {
-            eprintln!("there are more machines: repeat the command with --after {next}");
+            stderr_line!("there are more machines: repeat the command with --after {next}");
         }
     }
     if context.output == Output::Table && !arguments.quiet && std::io::stdout().is_terminal() {
@@ -113,7 +113,7 @@ async fn mention_paused(context: &Context) {
     // A node without a cluster, or without a quorum, has no such list.
     let listed = tokio::time::timeout(PAUSED_TIMEOUT, context.client.list_paused()).await;
     if let Some(count @ 1..) = listed.ok().and_then(Result::ok).map(|answer| answer.value.machines.len()) {
-        eprintln!("paused machines: {count}; `farfork ls --paused` lists them");
+        stderr_line!("paused machines: {count}; `farfork ls --paused` lists them");
     }
 }
 

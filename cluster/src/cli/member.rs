@@ -90,7 +90,7 @@ pub(super) fn init(arguments: &Init, output: Output) -> Result<ExitCode, CliErro
     let file = arguments.places.ca_passphrase_file.clone().map_or_else(paths::passphrase, Ok)?;
     let (became, is_new) = begin(&directory, &arguments.name, address, &file)?;
     if is_new {
-        eprintln!("the CA passphrase is in {}: copy it to the other voters, and keep a backup", file.display());
+        stderr_line!("the CA passphrase is in {}: copy it to the other voters, and keep a backup", file.display());
     }
     became.answer(output, &format!("farfork node --listen {address}{}", arguments.places.repeated_flags()))
 }

@@ -438,7 +438,7 @@ fn mention_unchosen_contexts(global: &Global) {
     }
 
     if Contexts::read().is_ok_and(|file| file.current.is_none() && !file.contexts.is_empty()) {
-        eprintln!("note: no context is chosen, so the default socket is used; choose one with `farfork context use NAME`");
+        stderr_line!("note: no context is chosen, so the default socket is used; choose one with `farfork context use NAME`");
     }
 }
 

@@ -109,7 +109,7 @@ pub(super) async fn run(command: Command, context: &Context) -> Result<ExitCode,
         Command::Revoke(target) => client.change_node(&target.node, NodeChange::Revoke).await?,
         Command::Rm(target) => client.remove_node(&target.node).await?,
     };
-    answer.value.warnings.iter().for_each(|warning| eprintln!("warning: {}", one_line(warning)));
+    answer.value.warnings.iter().for_each(|warning| stderr_line!("warning: {}", one_line(warning)));
     context.output.answer(&answer.raw, || to_text(&answer.value))?;
     Ok(types::ExitCode::Ok.into())
 }

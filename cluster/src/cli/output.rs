@@ -68,10 +68,10 @@ impl CliError {
         }
         let body = self.body();
         match output {
-            Output::Table => eprintln!("{}", printable(&format!("error: {}\n  try: {}", body.message, body.remedy))),
+            Output::Table => stderr_line!("{}", printable(&format!("error: {}\n  try: {}", body.message, body.remedy))),
             Output::Json => {
                 let answer = ErrorAnswer { error: body };
-                eprintln!("{}", serde_json::to_string(&answer).unwrap_or_else(|_| self.to_string()));
+                stderr_line!("{}", serde_json::to_string(&answer).unwrap_or_else(|_| self.to_string()));
             }
         }
         self.code().into()

@@ -87,7 +87,7 @@ pub(crate) async fn snapshot(arguments: SnapshotArguments, context: &Context) ->
     let Template { name, file_bytes, node, .. } = &answer.value;
     context.output.answer(&answer.raw, || format!("{name} {}\n", size::bytes(file_bytes.unwrap_or(0))))?;
     if let Some(node) = node.as_ref().filter(|_| context.output == Output::Table && std::io::stderr().is_terminal()) {
-        eprintln!("the template is stored only on {node}; back it up with: farfork template export {name} FILE");
+        stderr_line!("the template is stored only on {node}; back it up with: farfork template export {name} FILE");
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -154,7 +154,7 @@ async fn show(guest: Guest, id: &str, name: &str, interactive: bool, context: &C
         exit = print_all(&mut receiver) => Ok(exit_code(exit?)),
         fed = feeding => fed.map(exit_code),
         _ = tokio::signal::ctrl_c() => {
-            eprintln!("the program keeps running; reattach with: farfork attach {id} {name}");
+            stderr_line!("the program keeps running; reattach with: farfork attach {id} {name}");
             Ok(ExitCode::from(INTERRUPTED))
         }
     }

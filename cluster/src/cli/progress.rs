@@ -47,7 +47,7 @@ impl Drop for Progress {
 /// Prints the median and 99th percentile of each fork stage.
 pub(crate) fn stages(children: &[Child]) {
     if !children.is_empty() && std::io::stderr().is_terminal() {
-        eprint!("{}", stage_lines(children));
+        stderr_text!("{}", stage_lines(children));
     }
 }
 

@@ -166,7 +166,7 @@ fn own_quota(tenant: &str, all: &QuotasAnswer) -> Quota {
 /// Tenants are not created explicitly, so a mistyped name is not an error.
 pub(super) fn warn_if_unknown(tenant: &str, all: &QuotasAnswer) {
     if tenant != "*" && !all.tenants.iter().any(|of| of.tenant == tenant) {
-        eprintln!(
+        stderr_line!(
             "warning: no user or template that you can see belongs to tenant {tenant:?}; `farfork quota ls` lists tenants"
         );
     }
@@ -202,10 +202,10 @@ pub(crate) async fn usage(
     let head = ["TENANT", "LABEL", "STARTS", "MACHINE-SECONDS", "VCPU-SECONDS", "GIB-SECONDS"];
     context.output.answer(&answer.raw, || table(head, &[2, 3, 4, 5], answer.value.rows.iter().map(row).collect()))?;
     if answer.value.rows.is_empty() {
-        eprintln!("no machine has run for that tenant on those days");
+        stderr_line!("no machine has run for that tenant on those days");
     }
     for node in &answer.value.unheard {
-        eprintln!(
+        stderr_line!(
             "warning: node {} did not respond or has left the cluster, so some of its usage may be missing",
             short(node.as_uuid())
         );

@@ -69,7 +69,7 @@ pub(super) fn run(arguments: &Arguments, output: Output) -> Result<ExitCode, Cli
         Begun::Completed(recovered) => (Report::default(), Some(recovered)),
         Begun::Ready(recovery) => {
             let report = examine(&recovery, &path)?;
-            eprint!("{}", losses(&report));
+            stderr_text!("{}", losses(&report));
             (report, arguments.yes.then(|| recovery.finish()).transpose()?)
         }
     };

@@ -200,7 +200,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         let key = request.key.clone().unwrap_or_default();
         let run = Run { client: &context.client, request, sizes, is_detached: detach, is_quiet: quiet };
         return Ok(or_interrupted(run.run(to)).await?.unwrap_or_else(|| {
-            eprintln!("jobs that were submitted keep running; to continue, repeat the command with --key {key}");
+            stderr_line!("jobs that were submitted keep running; to continue, repeat the command with --key {key}");
             ExitCode::from(INTERRUPTED)
         }));
     }
@@ -222,7 +222,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         return Ok(types::ExitCode::Ok.into());
     }
     if !quiet {
-        eprintln!("{}", submitted(&job));
+        stderr_line!("{}", submitted(&job));
     }
     attach::attach(&job, to, quiet, context).await
 }
@@ -230,7 +230,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
 /// Prints how to resubmit the job safely, since it may already have been accepted.
 fn print_resubmit_hint(request: &JobRequest) {
     let key = request.key.as_deref().unwrap_or_default();
-    eprintln!("the job may or may not have been accepted; check `farfork job ls`, or resubmit safely with --key {key}");
+    stderr_line!("the job may or may not have been accepted; check `farfork job ls`, or resubmit safely with --key {key}");
 }
 
 fn submitted(job: &JobAnswer) -> String {
@@ -242,14 +242,14 @@ fn request_of(arguments: Arguments) -> Result<JobRequest, CliError> {
     let mut labels = BTreeMap::new();
     for (name, value) in arguments.label.iter().chain(&arguments.node_label) {
         if labels.insert(name, value).is_some_and(|earlier| earlier != value) {
-            eprintln!("warning: --node-label gives {name:?} two values; the last one is used");
+            stderr_line!("warning: --node-label gives {name:?} two values; the last one is used");
         }
     }
     let files = arguments.to.files.clone();
     let spec = spec_of(arguments)?;
     match files {
         Some(_) if spec.keep.is_empty() => {
-            eprintln!("warning: --files has nothing to save; name the files with --keep PATH");
+            stderr_line!("warning: --files has nothing to save; name the files with --keep PATH");
             spec.request()
         }
         Some(directory) if directory.exists() && !directory.is_dir() => Err(CliError::Usage {

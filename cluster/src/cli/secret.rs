@@ -106,11 +106,11 @@ fn read_input(file: &Path) -> io::Result<Vec<u8>> {
         hidden.local_modes -= LocalModes::ECHO | LocalModes::ISIG;
         hidden.special_codes[SpecialCodeIndex::VEOL] = 3;
         tcsetattr(&stdin, OptionalActions::Flush, &hidden)?;
-        eprint!("value (not shown): ");
+        stderr_text!("value (not shown): ");
         let line = stdin.lock().fill_buf().map(<[u8]>::to_vec);
         let has_more = discard_paste(&stdin, hidden);
         tcsetattr(&stdin, OptionalActions::Flush, &old)?;
-        eprintln!();
+        stderr_line!();
         bytes = line?;
         if bytes.ends_with(&[3]) {
             return Err(io::ErrorKind::Interrupted.into());

@@ -99,7 +99,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
             context.output.answer(&answer.raw, || list(&answer.value))?;
             if context.output == Output::Table {
                 for node in &answer.value.unheard {
-                    eprintln!("warning: node {} did not respond; the list may be incomplete", printable(node));
+                    stderr_line!("warning: node {} did not respond; the list may be incomplete", printable(node));
                 }
             }
         }

@@ -73,7 +73,7 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
     let raw = serde_json::to_vec(&tree).expect("the value serializes to JSON");
     context.output.answer(&raw, || draw_tree(&tree, &nodes, if arguments.all { usize::MAX } else { CHILDREN_SHOWN }))?;
     for node in machines.unheard {
-        eprintln!("warning: node {} did not respond; its machines are not listed", nodes.get(Some(node)));
+        stderr_line!("warning: node {} did not respond; its machines are not listed", nodes.get(Some(node)));
     }
     Ok(types::ExitCode::Ok.into())
 }

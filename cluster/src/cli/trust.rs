@@ -71,7 +71,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
             let answer = client.own_certificate().await?;
             output.answer(&answer.raw, || answer.value.pem.clone())?;
             if *output == Output::Table {
-                eprint!("{}", facts(&answer.value));
+                stderr_text!("{}", facts(&answer.value));
             }
         }
         Command::Add { file, tenants } => {

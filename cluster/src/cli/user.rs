@@ -113,7 +113,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
                 answer.value.token.as_ref().map_or(String::new(), |token| shown(token.expose()) + "\n")
             })?;
             if *output == super::output::Output::Table && !add.e2b {
-                eprint!("{}", connect_hint(&answer.value));
+                stderr_text!("{}", connect_hint(&answer.value));
             }
         }
         Command::Ls => {

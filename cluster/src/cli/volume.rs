@@ -151,7 +151,7 @@ fn write_archive(from: &Path, body: &mut impl Write) -> io::Result<()> {
     // A builder that is dropped ends its archive, but the request is aborted after an error.
     let mut archive = tar::Builder::new(body);
     for path in agent::archive::pack(&mut archive, from.canonicalize()?, ".".into(), true)? {
-        eprintln!("warning: {} is left out: it is a socket, a pipe or a device", one_line(&path.to_string_lossy()));
+        stderr_line!("warning: {} is left out: it is a socket, a pipe or a device", one_line(&path.to_string_lossy()));
     }
     archive.finish()
 }

@@ -117,7 +117,7 @@ async fn measured(arguments: &Arguments, output: Output, session: &mut Session<'
     let setup = Setup::inspect(session, template.as_deref(), on, scale.others).await?;
     if output == Output::Table {
         // With JSON output, stderr carries only errors.
-        eprint!("{}", printable(&plan::describe(&setup, &scale)));
+        stderr_text!("{}", printable(&plan::describe(&setup, &scale)));
     }
     let progress = Progress::start("inspecting the cluster".to_owned());
     let (figures, left_out) = measure::all(session, &setup, &scale, &progress).await?;
@@ -141,7 +141,7 @@ fn finish(report: &Report, page: Option<ReportFile>, context: &Context) -> Resul
     if context.output == Output::Table {
         for left_out in &report.left_out {
             let remedy = left_out.error.as_ref().map_or_else(String::new, |error| format!("\n  try: {}", error.remedy));
-            eprintln!("{}", printable(&format!("not measured: {}: {}{remedy}", left_out.what, left_out.why)));
+            stderr_line!("{}", printable(&format!("not measured: {}: {}{remedy}", left_out.what, left_out.why)));
         }
     }
     page.map_or(Ok(()), |page| page.write(report))
@@ -161,10 +161,10 @@ fn interrupts() -> Result<watch::Receiver<bool>, CliError> {
                 _ = hangups.recv() => {}
             }
             if is_second {
-                eprintln!("interrupted again: machines and images may remain; check `farfork ls` and `farfork image ls`");
+                stderr_line!("interrupted again: machines and images may remain; check `farfork ls` and `farfork image ls`");
                 std::process::exit(i32::from(INTERRUPTED));
             }
-            eprintln!("interrupted: cleaning up");
+            stderr_line!("interrupted: cleaning up");
             sender.send_replace(true);
         }
     });

@@ -82,7 +82,7 @@ pub(super) async fn unless_interrupted(
 }
 
 pub(super) fn print_reattach_hint(job: Uuid) {
-    eprintln!("job {job} keeps running; reattach with: farfork job attach {job}");
+    stderr_line!("job {job} keeps running; reattach with: farfork job attach {job}");
 }
 
 /// Prints all results as they arrive, then a summary.
@@ -128,7 +128,7 @@ pub(super) async fn follow(
     let summary = display.borrow_mut().summary(&ended);
     drop(display);
     if !quiet {
-        eprint!("{summary}");
+        stderr_text!("{summary}");
     }
     Ok(exit_code(&ended, unfetched))
 }
@@ -144,7 +144,7 @@ pub(super) async fn wait(job: &JobAnswer, quiet: bool, context: &Context) -> Res
     drop(display);
     match context.output {
         Output::Json => context.output.answer(&raw, String::new)?,
-        Output::Table if !quiet => eprint!("{summary}"),
+        Output::Table if !quiet => stderr_text!("{summary}"),
         Output::Table => {}
     }
     Ok(exit_code(&value, 0))
@@ -204,12 +204,12 @@ impl Incomplete {
     pub(super) fn report(&self, allows_cuts: bool) -> usize {
         let lost = self.lost.get();
         if lost > 0 {
-            eprintln!("{lost} results have no output: no reachable node has it");
+            stderr_line!("{lost} results have no output: no reachable node has it");
         }
 
         let cut = self.cut.get();
         if cut > 0 {
-            eprintln!("the output or files of {cut} results were cut off: raise --output-limit of `farfork run`");
+            stderr_line!("the output or files of {cut} results were cut off: raise --output-limit of `farfork run`");
         }
         if allows_cuts { lost } else { lost + cut }
     }

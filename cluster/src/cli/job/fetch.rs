@@ -69,7 +69,7 @@ async fn fetch_all(
         Some(Ok((task, Err(error)))) => {
             failed += 1;
             if failed <= SHOWN_MAX {
-                eprintln!("{}", one_line(&format!("error: files of task {task}: {error}")));
+                stderr_line!("{}", one_line(&format!("error: files of task {task}: {error}")));
             }
         }
         Some(Err(_)) => failed += 1,
@@ -86,7 +86,7 @@ async fn fetch_all(
         note(Some(fetched));
     }
     if failed > SHOWN_MAX {
-        eprintln!("error: and the files of {} more tasks", failed - SHOWN_MAX);
+        stderr_line!("error: and the files of {} more tasks", failed - SHOWN_MAX);
     }
     failed
 }

@@ -59,7 +59,7 @@ pub(super) fn load(from: InputsFrom) -> Result<(Inputs, Origin), CliError> {
 
 fn print_note(note: Option<String>) {
     if let Some(note) = note {
-        eprintln!("note: {}", output::printable(&note));
+        stderr_line!("note: {}", output::printable(&note));
     }
 }
 

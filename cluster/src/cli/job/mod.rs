@@ -126,7 +126,7 @@ Examples:
         #[command(flatten)]
         job: Job,
     },
-    /// Follow a job as `farfork run` does: with results, progress and the same exit code
+    /// Follow a job as `farfork run` does, with its results and progress. Exits with 5 if a task failed or output is missing
     #[command(after_help = "Example:\n  farfork job attach beef > results.jsonl")]
     Attach {
         #[command(flatten)]

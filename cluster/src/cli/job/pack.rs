@@ -94,7 +94,7 @@ fn collect(path: &Path, metadata: Metadata, place: PathBuf, entries: &mut BTreeM
             let within = within.map_err(failed)?;
             let metadata = fs::symlink_metadata(within.path()).map_err(failed)?;
             if metadata.file_type().is_socket() {
-                eprintln!("skipped {}: it is a socket", printable(&within.path().display().to_string()));
+                stderr_line!("skipped {}: it is a socket", printable(&within.path().display().to_string()));
                 continue;
             }
             collect(&within.path(), metadata, place.join(within.file_name()), entries)?;

@@ -144,7 +144,7 @@ impl Run<'_> {
             return Err(CliError::Usage { message, remedy: "omit one of the two flags".to_owned() });
         }
         if let Some(key) = self.request.key.as_ref().filter(|_| !self.is_quiet) {
-            eprintln!("if this command is interrupted, repeat it with --key {key}");
+            stderr_line!("if this command is interrupted, repeat it with --key {key}");
         }
         let inputs = std::mem::replace(&mut self.request.inputs, Inputs::Count(0));
         let shared = Shared {
@@ -169,7 +169,7 @@ impl Run<'_> {
         each.buffer_unordered(GROUPS_MAX).try_collect::<()>().await?;
         shared.sink.into_inner().finish()?;
         if !self.is_quiet && !self.is_detached {
-            eprintln!("{} of {tasks} tasks succeeded, with {count} templates", shared.succeeded.get());
+            stderr_line!("{} of {tasks} tasks succeeded, with {count} templates", shared.succeeded.get());
         }
         let incomplete = shared.incomplete.report(to.allows_cuts);
         Ok(if shared.is_partial.get() || incomplete > 0 { Code::Partial } else { Code::Ok }.into())
@@ -229,7 +229,10 @@ impl Run<'_> {
             return unless_closed(print(format!("{job}\n").as_bytes()));
         }
         if !self.is_quiet {
-            eprintln!("{}", one_line(&format!("job {job}: {} of {}", super::display::tasks_in_words(count), group.template)));
+            stderr_line!(
+                "{}",
+                one_line(&format!("job {job}: {} of {}", super::display::tasks_in_words(count), group.template))
+            );
         }
         self.follow(job, group, count, shared).await
     }
@@ -285,7 +288,7 @@ impl Run<'_> {
     fn fail_group(&self, group: &Group, error: &CliError, shared: &Shared) -> Result<(), CliError> {
         shared.is_partial.set(true);
         if !self.is_quiet || self.is_detached {
-            eprintln!("{}", one_line(&format!("error: {:.200}: {error}", group.template)));
+            stderr_line!("{}", one_line(&format!("error: {:.200}: {error}", group.template)));
         }
         for task in group.tasks.iter().filter(|_| !self.is_detached) {
             let mut result = json!({ "task": task, "is_success": false, "reason": NOT_STARTED, "detail": error.to_string() });

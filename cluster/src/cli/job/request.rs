@@ -62,7 +62,7 @@ impl Spec {
         request.json_inputs = is_json && checks::may_read_input(&request);
         checks::check(&request, &origin)?;
         for warning in checks::warnings(&request) {
-            eprintln!("warning: {warning}");
+            stderr_line!("warning: {warning}");
         }
         Ok(request)
     }

@@ -113,7 +113,7 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
     // Cancel the calls in progress: the client is gone and would never learn about their machines and jobs.
     cancellations.values().for_each(CancellationToken::cancel);
     if tokio::time::timeout(CLEANUP_TIMEOUT, open.count()).await.is_err() {
-        eprintln!("warning: not all calls were stopped; see `farfork ls` and `farfork job ls`");
+        stderr_line!("warning: not all calls were stopped; see `farfork ls` and `farfork job ls`");
     }
     outcome
 }
@@ -218,7 +218,7 @@ async fn handle(tools: &Tools<'_>, message: &Value, call: &Call) -> Result<Value
             let outcome = tools.call(call, &params["name"], &params["arguments"]).await;
             if let Some(failure) = outcome.as_ref().err().filter(|_| call.cancellation.is_cancelled()) {
                 // A cancelled call gets no response, so report its failure on stderr, which MCP clients log.
-                eprintln!("a cancelled call of {} failed: {}", params["name"], printable(&failure.to_string()));
+                stderr_line!("a cancelled call of {} failed: {}", params["name"], printable(&failure.to_string()));
             }
             let is_error = outcome.is_err();
             let text = outcome.unwrap_or_else(|failure| json!(failure.body())).to_string();

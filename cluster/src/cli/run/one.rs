@@ -99,7 +99,7 @@ pub(crate) async fn run(arguments: super::Arguments, context: &Context) -> Resul
     let exec = program_of(&arguments)?;
     let answer = start(&arguments, exec.is_some(), context).await?;
     let child = answer.value.children.first().ok_or_else(|| usage("the node has started no machine", "retry"))?;
-    child.warnings.iter().for_each(|warning| eprintln!("warning: {}", printable(warning)));
+    child.warnings.iter().for_each(|warning| stderr_line!("warning: {}", printable(warning)));
     let (id, is_removed) = (child.id, arguments.one.rm);
     let running = async {
         let Some(exec) = exec else { return Ok(ExitCode::SUCCESS) };
@@ -113,7 +113,7 @@ pub(crate) async fn run(arguments: super::Arguments, context: &Context) -> Resul
     let shown = child.name.clone().unwrap_or_else(|| short(id.as_uuid()));
     if is_removed && matches!(outcome, Err(CliError::Guest(guest::GuestError::Gone))) {
         // Someone may have paused or moved the machine, to keep it.
-        eprintln!("machine {shown} is not removed now; if it still runs, its lifetime of five minutes ends it");
+        stderr_line!("machine {shown} is not removed now; if it still runs, its lifetime of five minutes ends it");
     } else if is_removed || arguments.detach && outcome.is_err() {
         match context.client.kill(&KillRequest { ids: vec![id.to_string()], all: false }).await {
             // The kill also writes the last changes to volumes.
@@ -123,7 +123,7 @@ pub(crate) async fn run(arguments: super::Arguments, context: &Context) -> Resul
     } else if arguments.detach {
         context.output.answer(&answer.raw, || format!("{id}\n"))?;
     } else if !arguments.quiet {
-        eprintln!("machine {shown} keeps running; `farfork rm {shown}` removes it");
+        stderr_line!("machine {shown} keeps running; `farfork rm {shown}` removes it");
     }
     outcome
 }
@@ -168,7 +168,7 @@ async fn start(arguments: &super::Arguments, has_program: bool, context: &Contex
         match fork(source, arguments, has_program, context).await {
             // A built-in template that cannot be built has its own message.
             Err(CliError::Client(error)) if error.body().is_one_of(&[ErrorCode::UnknownTemplate]) && !is_built_in(source) => {
-                eprintln!("there is no template {source}; using the container image {SCHEME}{source}");
+                stderr_line!("there is no template {source}; using the container image {SCHEME}{source}");
             }
             forked => return forked,
         }
@@ -219,7 +219,7 @@ async fn fork(
     };
     let answer = context.client.fork(&request).await?;
     if !has_program && !arguments.env.is_empty() {
-        eprintln!(
+        stderr_line!(
             "warning: programs that the template had already started do not see --env; name the program to start it anew"
         );
     }

@@ -301,7 +301,7 @@ async fn build(build: Build, context: &Context) -> Result<(), CliError> {
         Err(error) if request.ready.is_none() && is_program_failure(&error) => {
             let answer = request_build(&BuildRequest { program: None, image, ..request }, context).await?;
             let said = format!("warning: {name} runs nothing, because its image's command could not be started: {error}");
-            eprintln!("{}", printable(&said));
+            stderr_line!("{}", printable(&said));
             answer
         }
         answer => answer?,

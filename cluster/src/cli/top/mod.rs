@@ -63,7 +63,7 @@ async fn once(context: &Context) -> Result<(), CliError> {
     context.output.answer(&raw, || draw::tables(&snapshot))?;
     if context.output == Output::Table {
         for trouble in &snapshot.troubles {
-            eprintln!("{}", super::output::one_line(trouble));
+            stderr_line!("{}", super::output::one_line(trouble));
         }
     }
     Ok(())

@@ -42,7 +42,7 @@ pub(super) fn remove(directory: &Path) {
 /// The cluster works without its context.
 fn warn(error: &ContextError) -> bool {
     if !matches!(error, ContextError::Path(_)) {
-        eprintln!("warning: cannot update the context {UP}: {error}");
+        stderr_line!("warning: cannot update the context {UP}: {error}");
     }
     false
 }

@@ -89,7 +89,7 @@ pub(in crate::cli) fn down(arguments: &DownArguments, output: Output) -> Result<
     let raw = serde_json::to_vec(&answer).expect("the value serializes to JSON");
     output.answer(&raw, || answer.to_text())?;
     if output == Output::Table {
-        eprint!("{}", answer.machines_to_text());
+        stderr_text!("{}", answer.machines_to_text());
     }
 
     let is_orderly = answer.killed.is_empty() && answer.lost_machines.is_empty();

@@ -126,7 +126,7 @@ pub(super) fn up(arguments: &Arguments, output: Output) -> Result<ExitCode, CliE
     let was_up = state.running()? == state.nodes.len();
     let mut nodes = Nodes::new(&directory, state);
     if was_up {
-        eprintln!("the cluster is already running");
+        stderr_line!("the cluster is already running");
     } else if let Some(code) = bring_up(&mut nodes)? {
         return Ok(code);
     }
@@ -160,7 +160,7 @@ fn bring_up(nodes: &mut Nodes<'_>) -> Result<Option<ExitCode>, CliError> {
         Err(error) => matches!(error.downcast_ref(), Some(UpError::DataLost { .. })),
     };
     if !keeps_nodes && let Err(error) = nodes.stop() {
-        eprintln!("could not stop all started nodes ({error}); run `farfork down` to retry");
+        stderr_line!("could not stop all started nodes ({error}); run `farfork down` to retry");
     }
     outcome
 }

@@ -44,6 +44,9 @@ fn machines_of_a_lost_or_restarted_node_end_with_a_reason() {
         let refused = node.cli(&[command, &of_leader[28..]]);
         assert!(refused.err.contains("was lost, because node node-0 has stopped"), "{command}: {refused:?}");
     }
+    let absent = node.cli(&["rm", "--force", "absent"]);
+    assert!(absent.code == Some(0) && absent.err.contains("node node-0 is down"), "{absent:?}");
+
     let usage = serde_json::from_str::<Value>(&node.cli(&["usage", "--label", "team", "--output", "json"]).out).unwrap();
     assert!(usage["rows"][0]["value"] == "a" && usage["rows"][0]["starts"] == 2, "{usage}");
     let events = |after: &str| node.cli(&["events", "--after", after, "--no-follow", "--output", "json"]).out;

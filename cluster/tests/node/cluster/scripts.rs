@@ -2,11 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
+use std::io::PipeWriter;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::stage::Cluster;
-use crate::support::{CliOutput, Node};
+use crate::support::{CliOutput, Node, PROGRAM, eventually};
 
 /// The headings of all tables. Scripts select columns by position, so **a line may only grow at its end**.
 const HEADINGS: &str = include_str!("headings.txt");
@@ -74,14 +77,51 @@ fn exit_code_0_means_that_everything_was_done() {
         assert_eq!(said.code, Some(expected), "{line}, with a closed stdout: {said:?}");
     }
 
+    for (line, expected) in [
+        ("show absent", 4),
+        ("show absent --output json", 4),
+        ("fork absent -- true", 125),
+        ("run warm -n 1 -- true", 0),
+        ("run warm -n 1 -- exit 1", 5),
+        ("ls --absent", 2),
+    ] {
+        let said = CliOutput::of(command(node, line).stderr(closed_pipe()).output().unwrap());
+        assert_eq!(said.code, Some(expected), "{line}, with a closed stderr: {said:?}");
+    }
+
     let unreadable = File::open(node.path()).unwrap();
     let said = CliOutput::of(command(node, "exec -i box -- sleep 30000").stdin(unreadable).output().unwrap());
     assert!(said.code == Some(125) && said.err.contains("standard input"), "{said:?}");
 }
 
 fn run_with_closed_stdout(node: &Node, line: &str) -> CliOutput {
-    let (_, closed) = std::io::pipe().unwrap();
-    CliOutput::of(command(node, line).stdout(closed).output().unwrap())
+    CliOutput::of(command(node, line).stdout(closed_pipe()).output().unwrap())
+}
+
+fn closed_pipe() -> PipeWriter {
+    std::io::pipe().unwrap().1
+}
+
+#[test]
+fn node_serves_and_stops_although_its_log_cannot_be_written() {
+    let full_disk = File::options().write(true).open("/dev/full").unwrap();
+    for log in [Stdio::from(closed_pipe()), Stdio::from(full_disk)] {
+        let directory = tempfile::tempdir().unwrap();
+        let farfork = |arguments: &[&str]| {
+            let mut command = Command::new(PROGRAM);
+            command.args(arguments).env("FARFORK_SOCKET", directory.path().join("socket")).current_dir(directory.path());
+            command
+        };
+
+        let mut node = farfork(&["node", "--fake-engine", "", "--data", "data"]).stderr(log).spawn().unwrap();
+        eventually("the node serves", || {
+            assert_eq!(node.try_wait().unwrap(), None);
+            farfork(&["ls"]).output().unwrap().status.success()
+        });
+
+        kill_process(Pid::from_child(&node), Signal::TERM).unwrap();
+        assert_eq!(node.wait().unwrap().code(), Some(0));
+    }
 }
 
 #[test]

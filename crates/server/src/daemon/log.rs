@@ -110,6 +110,8 @@ pub(super) fn init(format: LogFormat) {
         None => (None, None),
     };
     let builder = tracing_subscriber::fmt().with_env_filter(filter.unwrap_or_else(|| EnvFilter::new(DEFAULT_FILTER)));
+    // A failed write would be reported on stderr too, and that second failure would panic.
+    let builder = builder.log_internal_errors(false);
     match format {
         LogFormat::Text => {
             let builder = builder.with_writer(io::stderr).with_ansi(io::IsTerminal::is_terminal(&io::stderr()));
