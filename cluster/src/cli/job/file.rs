@@ -134,6 +134,10 @@ pub fn read(path: &Path) -> Result<Spec, CliError> {
 pub fn parse(bytes: Vec<u8>, path: &Path) -> Result<Spec, JobError> {
     let wrong = |line, field, why| JobError::File { file: path.to_owned(), line, field, why };
     let text = decode(bytes).map_err(|error| wrong(error.line(), "the file".to_owned(), error.to_string()))?;
+
+    // TOML would keep the carriage returns in multi-line strings, where they break a script.
+    let text = text.replace("\r\n", "\n");
+
     let written: Written = document::parse(&text, may_quote).map_err(|Wrong { line, field, why }| wrong(line, field, why))?;
     Source { text: &text, path }.to_spec(written)
 }

@@ -7,6 +7,16 @@ fn parsed(text: &str) -> Result<Spec, JobError> {
 }
 
 #[test]
+fn line_endings_do_not_change_multi_line_strings() {
+    for work in ["command = ['sh', '-c', \"\"\"\ncd /tmp\nls\n\"\"\"]", "eval = '''\nx = 1\nx\n'''"] {
+        let text = format!("template = 'base'\ninputs = {{ count = 1 }}\n{work}\n");
+        let with_lf = parsed(&text).unwrap();
+        let with_crlf = parsed(&text.replace('\n', "\r\n")).unwrap();
+        assert_eq!(with_crlf, with_lf);
+    }
+}
+
+#[test]
 fn job_file_covers_all_flags() {
     let text = r#"
 template = "team-7/python"
