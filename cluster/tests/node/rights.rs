@@ -15,7 +15,11 @@ fn user(level: Level, tenant: Option<&str>) -> Caller {
 
 #[test]
 fn routes_require_their_levels() {
-    let (get, head, post, delete) = (Method::GET, Method::HEAD, Method::POST, Method::DELETE);
+    let get = Method::GET;
+    let head = Method::HEAD;
+    let post = Method::POST;
+    let delete = Method::DELETE;
+
     // One caller per access level, in the order of the rights table's columns: read, submit, admin of one tenant, admin of
     // all tenants.
     let callers = [
