@@ -44,7 +44,8 @@ impl Session {
     }
 
     fn start_with(timeout: Duration, arguments: &[&str]) -> Self {
-        // Do not use /tmp: the session mounts an empty one.
+        // Do not use /tmp: the session mounts an empty one. Cargo creates this directory only when it compiles a test.
+        fs::create_dir_all(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let bin = directory.path().join("bin");
         fs::create_dir(&bin).unwrap();
