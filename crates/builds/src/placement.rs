@@ -1,6 +1,7 @@
 //! Chooses the node for a build.
 
 use std::path::Path;
+use std::time::Duration;
 
 use control::state::Node;
 use membership::OperationError;
@@ -10,6 +11,9 @@ use rootfs::boot_files::BootFiles;
 use types::{Digest, NodeId};
 
 use crate::Builds;
+
+/// Time for which a node that takes no builds waits for the current cluster state.
+const STATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Builds {
     /// Whether a directory has the guest files that every build boots.
@@ -22,7 +26,9 @@ impl Builds {
     ///
     /// # Errors
     /// [`OperationError`] if the node is not in a cluster.
-    pub fn node_for_builds(&self) -> Result<Option<NodeId>, OperationError> {
+    pub async fn node_for_builds(&self) -> Result<Option<NodeId>, OperationError> {
+        self.refresh_state_unless_able().await;
+
         let state = self.local.member()?.consensus.stale();
         let open = state.nodes.iter().filter(|(_, node)| takes_builds(node) && has_nat(node));
         let nodes: Vec<NodeId> = open.map(|(id, _)| *id).collect();
@@ -30,6 +36,19 @@ impl Builds {
             return Ok(self.node_for_base("", false));
         }
         Ok(if nodes.contains(&self.local.id()) { None } else { nodes.first().copied() })
+    }
+
+    /// Waits for the current cluster state if this node depends on others for builds. A node that has just joined may not know
+    /// them yet.
+    pub(crate) async fn refresh_state_unless_able(&self) {
+        let Ok(member) = self.local.member() else { return };
+        if member.consensus.stale().nodes.get(&self.local.id()).is_some_and(takes_builds) {
+            return;
+        }
+
+        if let Err(error) = member.consensus.read(STATE_TIMEOUT).await {
+            tracing::debug!(%error, "choosing the node for a build from an old cluster state");
+        }
     }
 
     /// Returns the other node that runs builds on this base, or `None` if this node runs them. All nodes choose the same one.

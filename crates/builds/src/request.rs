@@ -177,9 +177,10 @@ impl Builds {
     }
 
     /// Returns the other node that should run a build. Builds on one base go to the same node, which runs equal steps once.
-    #[must_use]
-    pub fn node_for_build(&self, build: &PreparedBuild<'_>) -> Option<NodeId> {
+    pub async fn node_for_build(&self, build: &PreparedBuild<'_>) -> Option<NodeId> {
         let Source::Cached(source) = &build.source else { return None };
+        self.refresh_state_unless_able().await;
+
         if let CachedSource::Template(name) = source {
             // A template that the cluster does not know may still be on this node.
             self.digest_of_name(name)?;

@@ -118,7 +118,7 @@ pub(crate) async fn begin(
 ) -> Result<Response, Refusal> {
     check_level(&caller, Level::Admin)?;
     if origin.hops == 0
-        && let Some(node) = gateway.services.builds.node_for_builds()?
+        && let Some(node) = gateway.services.builds.node_for_builds().await?
     {
         return forward(&gateway, node, request).await;
     }

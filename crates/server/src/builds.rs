@@ -70,7 +70,7 @@ pub(crate) async fn build_in_cluster(
     if let Some(template) = prepared.template() {
         builds::built_in::ensure(&app.services().builds, &caller, &template.to_string()).await?;
     }
-    if let Some(node) = app.services().builds.node_for_build(&prepared).filter(|_| forwarded.is_none()) {
+    if let Some(node) = app.services().builds.node_for_build(&prepared).await.filter(|_| forwarded.is_none()) {
         let body = Body::from_stream(stream::iter([Ok(head)]).chain(upload.body));
         let request = Request::post("/v1/builds").extension(Lane::Long).body(body).expect("the request is valid");
         return forward(&app, node, &caller, request).await;
