@@ -5,13 +5,15 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
-static ARMED: Mutex<Armed> = Mutex::new(Armed { points: BTreeMap::new(), random: None });
+static ARMED: Mutex<Armed> = Mutex::new(Armed { points: BTreeMap::new(), random: None, held: None });
+static DISARMED: Condvar = Condvar::new();
 
 struct Armed {
     points: BTreeMap<&'static str, Point>,
     random: Option<RandomFailures>,
+    held: Option<&'static str>,
 }
 
 struct Point {
@@ -43,12 +45,26 @@ pub fn arm_all(seed: u64, one_in: u32, errno: i32) -> Guard {
     Guard(())
 }
 
+/// Makes threads wait at the failpoint `name` until the failpoints are disarmed.
+pub fn hold(name: &'static str) -> Guard {
+    lock().held = Some(name);
+    Guard(())
+}
+
+/// Lets the threads continue that [`hold`] has stopped, and leaves other failpoints armed.
+pub fn release() {
+    lock().held = None;
+    DISARMED.notify_all();
+}
+
 /// Evaluates a failpoint. Used by the `failpoint!` macro.
 ///
 /// # Errors
 /// The injected error, if the failpoint fires.
 pub fn hit(name: &'static str) -> io::Result<()> {
     let mut armed = lock();
+    DISARMED.wait_while(&mut armed, |armed| armed.held == Some(name));
+
     if let Some(point) = armed.points.get_mut(name) {
         if point.skip == 0 {
             let errno = point.errno;
@@ -70,6 +86,8 @@ impl Drop for Guard {
         let mut armed = lock();
         armed.points.clear();
         armed.random = None;
+        drop(armed);
+        release();
     }
 }
 

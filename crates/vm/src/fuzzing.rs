@@ -11,6 +11,7 @@ use crate::device::virtio::net::coalesce;
 use crate::device::virtio::net::flows::Flows;
 use crate::disk::protocol::{CACHED, FAILED, HEADER_LEN, OK, Operation, Request};
 use crate::disk::{Base, Cache, Disk, DiskError, Drives, Settings, Space, Volume};
+use crate::image::changes::Changes;
 use crate::image::{Image, check_map};
 use crate::state::MachineState;
 use crate::worker::protocol::{self, FromWorker, FromZygote, ToWorker};
@@ -46,12 +47,13 @@ pub fn guest_seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
 pub type Target = (&'static str, fn(&[u8]));
 
 /// All fuzz targets.
-pub const TARGETS: [Target; 9] = [
+pub const TARGETS: [Target; 10] = [
     ("head", head),
     ("hash_page", hash_page),
     ("machine_state", machine_state),
     ("from_worker", from_worker),
     ("to_worker", to_worker),
+    ("changes", changes),
     ("disk_request", disk_request),
     ("virtio", virtio),
     ("frames", frames),
@@ -97,6 +99,26 @@ pub fn from_worker(bytes: &[u8]) {
     if let Ok(message) = protocol::decode::<FromZygote>(bytes) {
         assert_eq!(protocol::decode::<FromZygote>(&protocol::encode(&message)).as_ref(), Ok(&message));
     }
+}
+
+/// Returns a corpus seed for [`changes`].
+#[must_use]
+pub fn changes_seed() -> Vec<u8> {
+    let mut changes = Changes { freed: vec![32..64, 100..200], ..Changes::default() };
+    changes.written.insert(3..70);
+    changes.written.insert(16_000..16_384);
+    Changes::encode(&[changes])
+}
+
+/// Fuzzes the list of changes that a worker writes for a freeze.
+pub fn changes(bytes: &[u8]) {
+    let class = crate::harness::class(64, 1);
+    let Ok(regions) = Changes::decode(bytes, class) else { return };
+    assert_eq!(Changes::decode(&Changes::encode(&regions), class).as_ref(), Ok(&regions));
+
+    let extent_count = class.memory().bytes() / EXTENT_SIZE;
+    assert!(regions[0].written.extents().all(|(extent, _)| u64::from(extent.0) < extent_count));
+    assert!(regions[0].freed.iter().all(|extents| extents.start < extents.end && u64::from(extents.end) <= extent_count));
 }
 
 /// Fuzzes messages to a worker, and the image in them.

@@ -12,7 +12,7 @@ use crate::cpu::given::Asked;
 use crate::cpu::{Backend, Given, GuestCpu, Maker};
 pub use crate::facts::{EMULATES_RING_0, HostError, available_memory, memory_limit, total_memory};
 use crate::facts::{HostFacts, classify};
-use crate::sys::uffd::Factory;
+use crate::sys::uffd::{Factory, Mode};
 
 /// Open devices and detected capabilities of this host.
 #[derive(Debug)]
@@ -85,6 +85,18 @@ impl Host {
     #[must_use]
     pub fn can_watch_memory(&self) -> bool {
         self.faults.is_some()
+    }
+
+    /// Whether the children of a large branch can start before its memory is copied.
+    #[must_use]
+    pub fn can_start_early(&self) -> bool {
+        self.faults.as_ref().is_some_and(|faults| faults.supports(Mode::Unmapped))
+    }
+
+    /// Whether the kernel can track writes, which lets a freeze copy scattered pages without the memory between them.
+    #[must_use]
+    pub fn can_track_writes(&self) -> bool {
+        self.faults.as_ref().is_some_and(|faults| faults.supports(Mode::UnmappedAndWrites))
     }
 
     /// Closes `/dev/userfaultfd`. The seccomp filters of the threads that outlive the builder forbid the system call.

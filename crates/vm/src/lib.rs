@@ -6,7 +6,7 @@
 //! |---|---|
 //! | start the first parent | [`shell`] `Shell::build`, [`probe`] `boot`, [`machine`] |
 //! | fork | [`shell`] `Shell::fork`, [`state`] restores what it captured |
-//! | freeze or branch | [`machine::freeze`], `sys::pagemap`, `sys::copier`, [`types::ExtentMap::overlay`] |
+//! | freeze or branch | `pool::freeze`, [`machine::freeze`], `sys::copier`, `image::plan`, `image::assembly`, `pool::rebase` |
 //! | save and load an image | [`image`] `save`, `load` |
 //! | read or write a disk | [`disk`], `device::virtio::disk` |
 //!
@@ -24,7 +24,8 @@
 //! A [`Shell`] is a VM built ahead of time, without memory or state: everything that does not depend on an image.
 //! [`Shell::fork`] maps an image's memory into it copy-on-write and restores the saved state, which makes it a [`Machine`]. A
 //! booted machine (a *first parent*) runs on a shared mapping of its memfd and is frozen without copying. A forked machine has
-//! private pages over an image; to freeze it, a copier process is forked at that instant and copies them.
+//! private pages over an image; to freeze it, a copier process is forked at that instant and copies those that have
+//! changed since its last freeze.
 #![deny(unsafe_code)]
 
 /// Marks a place where a test can inject a failure. If the failpoint `$name` is armed, the enclosing function returns the
@@ -36,9 +37,25 @@ macro_rules! failpoint {
     };
 }
 
+/// Whether a test has planted this [bug](planted::Bug). Always `false` without the feature `testing`.
+#[cfg(feature = "testing")]
+macro_rules! planted {
+    ($bug:ident) => {
+        crate::planted::Bug::$bug.is_planted()
+    };
+}
+
+#[cfg(not(feature = "testing"))]
+macro_rules! planted {
+    ($bug:ident) => {
+        false
+    };
+}
+
 #[cfg(feature = "bare")]
 pub mod bare;
 pub mod class;
+pub mod counters;
 mod cpu;
 pub mod device;
 pub mod disk;
@@ -58,6 +75,9 @@ pub mod linux;
 pub mod machine;
 mod memfd;
 mod memory_limit;
+mod page_set;
+#[cfg(feature = "testing")]
+pub mod planted;
 pub mod pool;
 pub mod probe;
 pub mod shell;

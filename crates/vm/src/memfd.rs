@@ -47,9 +47,20 @@ pub(crate) fn seal(memfd: &File) -> io::Result<()> {
     Ok(rustix::fs::fcntl_add_seals(memfd, SealFlags::FUTURE_WRITE)?)
 }
 
-/// Adds F_SEAL_WRITE, which makes it safe to map the file as plain bytes. This may block for milliseconds: see [`seal`].
+/// Adds F_SEAL_WRITE, which fails if the file has a writable mapping. This may block for milliseconds: see [`seal`].
 pub(crate) fn seal_for_mapping(memfd: &File) -> io::Result<()> {
     Ok(rustix::fs::fcntl_add_seals(memfd, SealFlags::WRITE)?)
+}
+
+/// Like [`seal_for_mapping`], with up to `retries` more attempts. The kernel also refuses while a page is in use elsewhere.
+pub(crate) fn seal_with_retries(memfd: &File, retries: u32) -> io::Result<()> {
+    for _ in 0..retries {
+        if seal_for_mapping(memfd).is_ok() {
+            return Ok(());
+        }
+        std::thread::sleep(std::time::Duration::from_millis(5));
+    }
+    seal_for_mapping(memfd)
 }
 
 /// Frees all memory of the file, whose content is zero afterwards.
@@ -98,7 +109,7 @@ pub(crate) fn fill_holes(memfd: &File, bytes: Range<u64>) -> io::Result<()> {
 }
 
 /// Returns the unallocated ranges of the memfd within `bytes`, in ascending order.
-pub(crate) fn holes(memfd: &File, bytes: Range<u64>) -> io::Result<Vec<Range<u64>>> {
+fn holes(memfd: &File, bytes: Range<u64>) -> io::Result<Vec<Range<u64>>> {
     let mut holes = Vec::new();
     let mut from = bytes.start;
     while from < bytes.end {

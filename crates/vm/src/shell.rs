@@ -44,7 +44,7 @@ pub enum ForkError {
     OtherClass { image_memory: MemorySize, image_vcpus: u8, shell_memory: MemorySize, shell_vcpus: u8 },
     #[error("mapping the image's memory failed: {source}")]
     Map { source: io::Error },
-    #[error("cannot fork outside a worker pool: part of the image is still being fetched from another host")]
+    #[error("cannot fork outside a worker pool: part of the image is not in a complete layer")]
     Arriving,
     #[error("cannot register the child's memory with userfaultfd: {source}")]
     Watch { source: io::Error },
@@ -64,7 +64,7 @@ impl ForkError {
                 "fork again with a new shell: something else was mapped into this shell's address range"
             }
             Self::Map { .. } => "raise vm.max_map_count, or kill other machines",
-            Self::Arriving => "fork the image with a pool, or wait until it has settled",
+            Self::Arriving => "fork the image with a pool",
             Self::Watch { .. } => "give the node access to /dev/userfaultfd (farfork doctor shows how)",
             Self::Identity { .. } => "recreate the image: its identity page is outside its RAM",
             Self::State(error) => error.remedy(),
@@ -103,13 +103,18 @@ impl Shell {
         self.class
     }
 
+    /// Returns the host address at which each region begins.
+    pub(crate) fn region_starts(&self) -> Vec<u64> {
+        self.slots.iter().map(|(_, slot)| slot.start().0 as u64).collect()
+    }
+
     /// Turns the shell into a child of `image`: maps its memory, restores its state and writes the child's identity. The child
     /// is paused; [`Machine::resume`] runs it.
     ///
     /// # Errors
     /// If the image has another class, is not fully resident, or cannot be mapped or restored. The image is unaffected.
     pub fn fork(self, image: &Arc<Image>, id: MachineId) -> Result<Machine, ForkError> {
-        if image.unsettled().is_some() {
+        if !image.is_plain() {
             return Err(ForkError::Arriving);
         }
         let mut machine = self.map(image, id, |_| Ok(()))?;

@@ -30,6 +30,7 @@ use serial::{Console, Serial};
 use virtio::balloon::Balloon;
 use virtio::console::VirtioConsole;
 use virtio::disk::{Disk, VolumeDisk};
+use virtio::mapped::MappedPages;
 use virtio::net::Net;
 use virtio::rng::Rng;
 use virtio::throttle::Throttle;
@@ -115,6 +116,8 @@ pub struct Bus {
     pub(crate) serial: Serial,
     doorbell: Doorbell,
     pub(crate) virtio: Option<Virtio>,
+    /// The pages whose mappings the disk and the balloon have changed.
+    pub(crate) mapped: Arc<Mutex<MappedPages>>,
     /// Guest RAM, while it is mapped.
     ram: Option<Ram>,
 }
@@ -132,12 +135,15 @@ pub(crate) struct Virtio {
 
 impl Virtio {
     /// Creates a class's virtio devices, in the order of their MMIO register windows. Returns `None` if the class has none.
-    fn of(class: Class, vm: &Arc<Vm>, output: &Console) -> Option<Self> {
+    fn of(class: Class, vm: &Arc<Vm>, output: &Console, mapped: &Arc<Mutex<MappedPages>>) -> Option<Self> {
         let Devices::Linux { disk, network, balloon, volumes } = class.devices() else { return None };
         let line = |window: usize| Some(Line { vm: Arc::clone(vm), number: virtio::INTERRUPTS[window] });
         let client: Arc<Mutex<Client>> = Arc::default();
-        let disk = disk.map(|size| Disk::new(size.bytes(), Arc::clone(&client)));
-        let mapped = disk.as_ref().map(|disk| Arc::clone(&disk.mapped)).unwrap_or_default();
+        let mut disk = disk.map(|size| Disk::new(size.bytes(), Arc::clone(&client)));
+        if let Some(disk) = &mut disk {
+            disk.mapped = Arc::clone(mapped);
+        }
+
         Some(Self {
             console: Transport::new(VirtioConsole::new(output.clone()), line(0)),
             vsock: Transport::new(Vsock::new(), line(1)),
@@ -148,7 +154,7 @@ impl Virtio {
                 client,
             },
             net: network.then(|| Transport::new(Net::new(), line(4))),
-            balloon: balloon.then(|| Transport::new(Balloon { mapped }, line(5))),
+            balloon: balloon.then(|| Transport::new(Balloon { mapped: Arc::clone(mapped) }, line(5))),
         })
     }
 }
@@ -157,7 +163,8 @@ impl Bus {
     pub(crate) fn new(class: Class, vm: &Arc<Vm>, output: &Console) -> Self {
         let line = Line { vm: Arc::clone(vm), number: serial::INTERRUPT };
         let serial = Serial::new(Some(line), output.clone());
-        Self { serial, doorbell: Doorbell, virtio: Virtio::of(class, vm, output), ram: None }
+        let mapped = Arc::default();
+        Self { serial, doorbell: Doorbell, virtio: Virtio::of(class, vm, output, &mapped), mapped, ram: None }
     }
 
     /// Attaches the machine's memory to the devices, or detaches it before it is unmapped.

@@ -120,7 +120,7 @@ impl HostImage {
                     let exact = base.map().overlay_exactly(&changed, base.next_layer());
                     let exact = exact.filter(|overlay| overlay.map.runs().len() <= types::extents::MAX_RUNS / 2);
                     let overlay = exact.unwrap_or_else(|| base.map().overlay(&changed, base.next_layer()));
-                    ram.push(base.with_layer(overlay.map, Arc::clone(&layer)));
+                    ram.push(base.with_layer(&overlay.map, Arc::clone(&layer)));
                     overlay.copied
                 }
                 None => {

@@ -9,6 +9,7 @@ use thiserror::Error;
 use types::manifest::{HeadError, ManifestError};
 use types::{Digest, EXTENT_LEN, ExtentIndex, ExtentMap, HashPage, Head, LayerIndex, Manifest, RegionHead, RegionKind, Source};
 
+use super::hashing::hash_extents;
 use super::{Image, ImageRegion};
 use crate::disk::{Disk, DiskError};
 
@@ -39,6 +40,8 @@ pub enum SaveError {
     Manifest(#[from] ManifestError),
     #[error("part of the image is still being fetched from another host")]
     Unsettled,
+    #[error("{0}")]
+    Incomplete(String),
 }
 
 impl SaveError {
@@ -50,6 +53,7 @@ impl SaveError {
             Self::Memory { .. } => "kill other machines to free memory on the host",
             Self::Disk(_) => "check the disk that holds the node's data directory, and run farfork store scrub",
             Self::Unsettled => "wait until the image has settled (farfork watch)",
+            Self::Incomplete(_) => "try again, if the machine still runs",
             Self::Head(_) | Self::Manifest(_) => "freeze again: the image exceeds the size limits of a manifest",
         }
     }
@@ -98,7 +102,7 @@ impl Image {
         let Some(region) = self.regions.get(region) else { return Ok(Content::Absent) };
         match region.map.source_of(extent) {
             None | Some(Source::Zero) => Ok(Content::Zero),
-            Some(Source::Layer(layer)) => match region.layers[usize::from(layer.0)].read_extent(extent, buffer)? {
+            Some(Source::Layer(_)) => match region.read_extent(extent, buffer)? {
                 true if store::is_zero(&buffer[..]) => Ok(Content::Zero),
                 true => Ok(Content::Data),
                 false => Ok(Content::Absent),
@@ -146,6 +150,8 @@ impl Image {
     }
 
     fn hash(&self) -> Result<Manifest, SaveError> {
+        self.wait_for_copy().map_err(|error| SaveError::Incomplete(error.to_string()))?;
+
         let (mut regions, mut pages) = (Vec::new(), Vec::new());
         let mut add = |kind: RegionKind, map: ExtentMap, own: Vec<Arc<HashPage>>| {
             regions.push(RegionHead { kind, map, hash_pages: own.iter().map(|page| page.digest()).collect() });
@@ -174,13 +180,28 @@ impl Image {
 
 /// Returns the hash pages of a region of RAM.
 pub(crate) fn pages_of(region: &ImageRegion) -> Result<Vec<Arc<HashPage>>, SaveError> {
-    let mut digests = vec![Digest::ZERO_CONTENT; region.map.extent_count() as usize];
+    let unreadable = |source| SaveError::Memory { source };
+    let mut by_layer = vec![Vec::new(); region.layers.len()];
     for run in region.map.runs() {
         let Source::Layer(layer) = run.source else { continue };
-        let own = &mut digests[run.start.0 as usize..run.extents().end as usize];
-        if !region.layers[usize::from(layer.0)].digests(run.extents(), own).map_err(|source| SaveError::Memory { source })? {
+        let extents = run.extents().map(ExtentIndex).filter(|extent| region.loose.get(*extent).is_none());
+        by_layer[usize::from(layer.0)].extend(extents);
+    }
+
+    let mut digests = vec![Digest::ZERO_CONTENT; region.map.extent_count() as usize];
+    for (layer, extents) in region.layers.iter().zip(by_layer) {
+        if !layer.digests(&extents, &mut digests).map_err(unreadable)? {
             return Err(SaveError::Unsettled);
         }
+    }
+
+    let (unknown, entries): (Vec<_>, Vec<_>) = region.loose.extents().filter(|(_, loose)| loose.digest.get().is_none()).unzip();
+    let hashed = hash_extents(&unknown, &|extent, buffer| region.read_extent(extent, buffer)).map_err(unreadable)?;
+    for (loose, digest) in entries.into_iter().zip(hashed) {
+        loose.digest.get_or_init(|| digest);
+    }
+    for (extent, loose) in region.loose.extents() {
+        digests[extent.0 as usize] = *loose.digest.get().expect("hashed above");
     }
     Ok(HashPage::split(&digests))
 }

@@ -1,22 +1,18 @@
 //! Images: immutable snapshots of a machine at one instant.
 //!
 //! An image is a [`MachineState`], a [`Disk`] if its class has one, and for each region of RAM an [`ExtentMap`] over sealed
-//! memfds, its layers. Images share layers with the images they were branched from; a layer lives as long as the last image
+//! memfds, its layers, and perhaps some loose pages. Images share layers with the images they were branched from; a layer lives as long as the last image
 //! that uses it.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::Mutex;
 use thiserror::Error;
 use types::manifest::WorkingSetRun;
-use types::{
-    CpuProfile, Digest, EXTENT_SIZE, ExtentIndex, ExtentMap, GuestAddress, Head, ImageId, LayerIndex, Manifest, RegionKind,
-    Source,
-};
+use types::{CpuProfile, Digest, EXTENT_SIZE, ExtentMap, GuestAddress, Head, ImageId, Manifest, RegionKind};
 use uuid::Uuid;
 
 use crate::class::{Class, VcpuCountError};
@@ -25,19 +21,25 @@ use crate::disk::{Cache, Disk, Volume};
 use crate::host_image::HostImage;
 use crate::memfd;
 use crate::state::{MachineState, StateError};
-use crate::sys::slot::{Content, Piece};
+use assembly::{Assembly, Incomplete};
 use checked::Checked;
 use dependent::{Dependent, Dependents};
 use wire::WireImage;
 
+pub(crate) mod assembly;
+pub(crate) mod changes;
 pub(crate) mod checked;
-pub(crate) mod complete;
+pub(crate) mod copier_link;
 pub(crate) mod dependent;
 mod disk_cache;
 pub(crate) mod first;
+mod hashing;
 mod layer;
 pub mod load;
+pub(crate) mod loose;
 pub mod manifest;
+mod plan;
+mod region;
 mod resident;
 pub mod save;
 mod volumes;
@@ -46,6 +48,8 @@ pub mod wire;
 pub use checked::{LoadError, class_of, volumes_of};
 pub use layer::Layer;
 pub use load::load;
+pub use plan::Policy;
+pub use region::ImageRegion;
 pub use resident::resident_bytes;
 pub use save::{SaveError, save};
 
@@ -80,15 +84,9 @@ pub struct Image {
     manifest: Mutex<Option<Arc<Manifest>>>,
     /// The host image that backs this image, if any of its memory is or was fetched from other hosts.
     host_image: Option<Arc<HostImage>>,
+    /// The assembly of the top layers, if the image was put to use before they were complete.
+    assembly: Option<Arc<Assembly>>,
     dependents: Dependents,
-}
-
-/// One region of an image.
-#[derive(Clone, Debug)]
-pub struct ImageRegion {
-    kind: RegionKind,
-    map: ExtentMap,
-    layers: Vec<Arc<Layer>>,
 }
 
 /// Maximum number of ancestors that an image records.
@@ -111,21 +109,7 @@ impl Image {
         Self::new(cpu, state, class, regions, identity_page, None)
     }
 
-    /// Creates the image of a machine backed by `base`. Each region gets one new layer and a map that covers old and new
-    /// layers.
-    pub(crate) fn branched(
-        base: &Self,
-        cpu: ImageCpu,
-        state: MachineState,
-        maps: Vec<ExtentMap>,
-        layers: Vec<File>,
-        identity_page: Option<GuestAddress>,
-    ) -> Self {
-        let region = |((base, map), layer): ((&ImageRegion, _), _)| base.with_layer(map, Arc::new(Layer::new(layer)));
-        let regions = base.regions.iter().zip(maps).zip(layers).map(region).collect();
-        Self::new(cpu, state, base.class, regions, identity_page, Some(base))
-    }
-
+    /// Creates an image. `parent` is the image that its machine was forked from.
     pub(crate) fn new(
         cpu: ImageCpu,
         state: MachineState,
@@ -164,6 +148,7 @@ impl Image {
             wire: OnceLock::new(),
             manifest: Mutex::default(),
             host_image,
+            assembly: None,
             dependents: Dependents::default(),
         }
     }
@@ -218,6 +203,28 @@ impl Image {
         Self { disk, ..self }
     }
 
+    /// Marks a new image as one whose memory is still being copied.
+    pub(crate) fn with_assembly(self, assembly: Arc<Assembly>) -> Self {
+        Self { assembly: Some(assembly), ..self }
+    }
+
+    pub(crate) fn assembly(&self) -> Option<&Arc<Assembly>> {
+        self.assembly.as_ref()
+    }
+
+    /// Waits until the image's memory has been copied from its machine.
+    pub(crate) fn wait_for_copy(&self) -> Result<(), Incomplete> {
+        self.assembly.as_ref().map_or(Ok(()), |assembly| assembly.wait())
+    }
+
+    /// Whether a child only has to map the image's layers, and needs no page faults served.
+    #[must_use]
+    pub fn is_plain(&self) -> bool {
+        let is_plain =
+            |region: &ImageRegion| region.loose.extent_count() == 0 && region.layers.iter().all(|layer| layer.is_whole());
+        self.unsettled().is_none() && self.regions.iter().all(is_plain)
+    }
+
     /// Returns the image's disk, if its class has one.
     #[must_use]
     pub fn disk(&self) -> Option<&Disk> {
@@ -239,7 +246,7 @@ impl Image {
     /// Returns the region index and layer index of each layer that is only partially resident.
     pub(crate) fn arriving_layers(&self) -> Vec<(u8, u16)> {
         let of_region = |(region, of): (u8, &ImageRegion)| {
-            let arriving = (0..).zip(&of.layers).filter(|(_, layer)| !layer.is_whole());
+            let arriving = (0..).zip(&of.layers).filter(|(_, layer)| layer.is_arriving());
             arriving.map(|(number, _)| (region, number)).collect::<Vec<_>>()
         };
         (0..).zip(&self.regions).flat_map(of_region).collect()
@@ -263,7 +270,7 @@ impl Image {
         Some(self.working_set()).filter(|own| !own.is_empty()).unwrap_or(&self.inherited_working_set)
     }
 
-    /// Returns the extents that a branch's machine had written since its fork, or none if there are more than `most`.
+    /// Returns the extents that a branch's machine had written since its last freeze, or none if there are more than `most`.
     #[must_use]
     pub fn last_changes(&self, most: u32) -> Vec<WorkingSetRun> {
         let mut runs = Vec::new();
@@ -381,14 +388,6 @@ impl Image {
         self.regions.iter().flat_map(|region| &region.layers).map(|layer| layer.read_only()).collect()
     }
 
-    /// Seals the top layer of each region with F_SEAL_WRITE, which fails if a writable mapping of the layer exists.
-    pub(crate) fn seal_for_mapping(&self) -> io::Result<()> {
-        self.regions
-            .iter()
-            .filter_map(|region| region.layers.last())
-            .try_for_each(|layer| memfd::seal_for_mapping(&layer.memfd))
-    }
-
     /// Seals the top layer of each region, the one created for this image, against further writes.
     pub(crate) fn seal(&self) -> io::Result<()> {
         self.regions.iter().try_for_each(ImageRegion::seal)
@@ -403,7 +402,7 @@ impl Image {
     /// # Errors
     /// If `fstat` fails.
     pub fn own_bytes(&self) -> io::Result<u64> {
-        self.regions.iter().filter_map(|region| region.layers.last()).map(|layer| memfd::stored_bytes(&layer.memfd)).sum()
+        self.regions.iter().filter_map(|region| region.layers.last()).map(|layer| memfd::stored_bytes(layer.memfd())).sum()
     }
 
     /// Bytes of memory in all of the image's layers, including those shared with its ancestors.
@@ -411,7 +410,7 @@ impl Image {
     /// # Errors
     /// If `fstat` fails.
     pub fn stored_bytes(&self) -> io::Result<u64> {
-        self.regions.iter().flat_map(|region| &region.layers).map(|layer| memfd::stored_bytes(&layer.memfd)).sum()
+        self.regions.iter().flat_map(|region| &region.layers).map(|layer| memfd::stored_bytes(layer.memfd())).sum()
     }
 }
 
@@ -440,95 +439,4 @@ pub(crate) fn check_map(map: &ExtentMap, region_bytes: u64, layer_count: usize) 
         return Err(BadWireImage::Layers);
     }
     Ok(())
-}
-
-impl ImageRegion {
-    /// Creates a region. `map` must refer only to layers in `layers`.
-    pub(crate) fn new(kind: RegionKind, map: ExtentMap, layers: Vec<Arc<Layer>>) -> Self {
-        assert!(map.used_layers().last().is_none_or(|last| usize::from(last.0) < layers.len()));
-        Self { kind, map, layers }
-    }
-
-    /// The region's kind: RAM with its guest address, or the disk.
-    #[must_use]
-    pub fn kind(&self) -> RegionKind {
-        self.kind
-    }
-
-    /// Map from extents to layers.
-    #[must_use]
-    pub fn map(&self) -> &ExtentMap {
-        &self.map
-    }
-
-    /// Returns the region's layers. The extent map refers to them by their index in this slice.
-    #[must_use]
-    pub fn layers(&self) -> &[Arc<Layer>] {
-        &self.layers
-    }
-
-    /// Reads bytes that lie within one extent. Returns `false` if they are not resident.
-    #[must_use]
-    pub fn read_at(&self, offset: u64, bytes: &mut [u8]) -> bool {
-        let extent = ExtentIndex(u32::try_from(offset / EXTENT_SIZE).expect("at most 32 GiB"));
-        match self.map.source_of(extent) {
-            None => false,
-            Some(Source::Zero) => {
-                bytes.fill(0);
-                true
-            }
-            Some(Source::Layer(layer)) => self.layers[usize::from(layer.0)].read_at(offset, bytes),
-        }
-    }
-
-    /// Index that the next layer will get.
-    pub(crate) fn next_layer(&self) -> LayerIndex {
-        LayerIndex(u16::try_from(self.layers.len()).expect("the open file limit keeps the layer count below 2^16"))
-    }
-
-    /// Returns a copy of the region with `layer` added on top and `map` as its extent map. Older layers that `map` does not use
-    /// are dropped; `layer` is always kept, since an image's own layer must be on top.
-    pub(crate) fn with_layer(&self, map: ExtentMap, layer: Arc<Layer>) -> Self {
-        let new = self.next_layer();
-        let mut kept = map.used_layers();
-        if kept.last() != Some(&new) {
-            kept.push(new);
-        }
-        let renumber: BTreeMap<LayerIndex, LayerIndex> = kept.iter().copied().zip((0..).map(LayerIndex)).collect();
-        let layers = kept.iter().map(|index| Arc::clone(self.layers.get(usize::from(index.0)).unwrap_or(&layer))).collect();
-        Self { kind: self.kind, map: map.renumbered(|index| renumber[&index]), layers }
-    }
-
-    /// Returns the memory ranges that a child must map for this region.
-    pub(crate) fn pieces(&self) -> impl Iterator<Item = Piece<'_>> {
-        self.map.runs().iter().map(|run| Piece {
-            bytes: run.bytes(),
-            content: match run.source {
-                Source::Zero => Content::Zero,
-                Source::Layer(layer) => Content::Private(self.layers[usize::from(layer.0)].memfd.as_fd()),
-            },
-        })
-    }
-
-    /// Returns the extents in those layers, from `first` up, of which the region would use less than half without the extents in
-    /// `changed`.
-    pub(crate) fn extents_in_sparse_layers(&self, changed: &BTreeSet<u32>, first: LayerIndex) -> Vec<u32> {
-        let mut by_layer = vec![Vec::new(); self.layers.len()];
-        for run in self.map.runs() {
-            if let Source::Layer(layer) = run.source
-                && layer >= first
-            {
-                by_layer[usize::from(layer.0)].extend(run.extents().filter(|extent| !changed.contains(extent)));
-            }
-        }
-        let is_sparse = |(extents, layer): &(Vec<u32>, &Arc<Layer>)| {
-            memfd::stored_bytes(&layer.memfd).is_ok_and(|bytes| 2 * extents.len() as u64 * types::EXTENT_SIZE < bytes)
-        };
-        by_layer.into_iter().zip(&self.layers).filter(is_sparse).flat_map(|(extents, _)| extents).collect()
-    }
-
-    /// Seals the top layer.
-    pub(crate) fn seal(&self) -> io::Result<()> {
-        self.layers.last().map_or(Ok(()), |layer| memfd::seal(&layer.memfd))
-    }
 }

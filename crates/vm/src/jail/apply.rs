@@ -199,9 +199,18 @@ fn set_limits() -> Result<(), Failed> {
     Ok(())
 }
 
-/// Prevents this process from ever creating another process or thread.
+/// Prevents this process from creating another process or thread, until the node calls [`allow_fork`]. The threads that outlive
+/// the builder cannot raise the limit themselves, since their seccomp filters forbid that.
 pub(crate) fn forbid_fork() -> io::Result<()> {
-    Ok(rustix::process::setrlimit(Resource::Nproc, Rlimit { current: Some(0), maximum: Some(0) })?)
+    let limit = rustix::process::getrlimit(Resource::Nproc);
+    Ok(rustix::process::setrlimit(Resource::Nproc, Rlimit { current: Some(0), ..limit })?)
+}
+
+/// Reverts a worker's [`forbid_fork`].
+pub(crate) fn allow_fork(worker: rustix::process::Pid) -> io::Result<()> {
+    let limit = Some(u64::from(THREADS_MAX));
+    rustix::process::prlimit(Some(worker), Resource::Nproc, Rlimit { current: limit, maximum: limit })?;
+    Ok(())
 }
 
 /// Maximum number of threads and processes of a worker.

@@ -114,11 +114,13 @@ const CAPTURE: &[(&str, u64)] = &[
 
 const COPIER_FLAGS: &[(&str, u64)] = &[("CLONE_PIDFD|SIGCHLD", libc::CLONE_PIDFD as u64 | libc::SIGCHLD as u64)];
 const DISK_SOCKET: &[(&str, u64)] = &[("STDIN_FILENO", 0)];
-const PAGEMAP: &[(&str, u64)] = &[("62", PAGEMAP_FD as u64)];
+/// The descriptor number at which a running worker receives its page file, its sealed layers and `/dev/zero`.
+const MAPPABLE: (&str, u64) = ("the page file or a sealed layer", 1);
+const READABLE: &[(&str, u64)] = &[("62", PAGEMAP_FD as u64), ("STDOUT_FILENO", MAPPABLE.1)];
 const CHECK: &[(&str, u64)] = &[("F_GETFD", 1)];
 const RELEASE_MEMORY: &[(&str, u64)] = &[("MADV_DONTNEED", 4)];
 const DISK_CACHE: (&str, u64) = ("the disk cache", DISK_CACHE_FD as u64);
-const INHERITANCE: &[(&str, u64)] = &[("MADV_DONTFORK", 10), ("MADV_DOFORK", 11)];
+const MAPPING_FLAGS: &[(&str, u64)] = &[("MADV_DONTFORK", 10), ("MADV_DOFORK", 11), ("MADV_NOHUGEPAGE", 15)];
 
 /// System calls of a vCPU's thread.
 pub const VCPU: &[Allowed] = &[
@@ -154,34 +156,43 @@ pub const VCPU: &[Allowed] = &[
 pub const CONTROL: &[Allowed] = &[
     allowed!(recvmsg, SYS_recvmsg, Any, "receives requests, file descriptors and disk responses from the node"),
     allowed!(sendmsg, SYS_sendmsg, Any, "sends responses and disk requests to the node"),
-    allowed!(poll, SYS_poll, Any, "waits for requests, vCPU events and copiers"),
+    allowed!(poll, SYS_poll, Any, "waits for requests and vCPU events"),
     allowed!(ppoll, SYS_ppoll, Any, "same as poll"),
-    allowed!(read, SYS_read, Any, "reads the eventfds of vCPUs and copiers, vsock streams and network frames"),
-    allowed!(write, SYS_write, Any, "a copier reports its result (an eventfd); writes vsock streams and network frames"),
+    allowed!(read, SYS_read, Any, "reads the vCPUs' eventfd, vsock streams and network frames; a copier reads requests"),
+    allowed!(write, SYS_write, Any, "a copier reports its result; writes vsock streams and network frames"),
     allowed!(close, SYS_close, Any, "closes file descriptors that are no longer needed"),
     allowed!(fcntl, SYS_fcntl, OneOf(1, CHECK), "debug builds of the standard library check that a file descriptor is open"),
     allowed!(
         ioctl,
         SYS_ioctl,
         OneOf(1, CAPTURE),
-        "reads the machine's state and dirty pages for a branch; raises device interrupts"
+        "reads the machine's state, and finds and write-protects its dirty pages for a branch; raises device interrupts"
     ),
     allowed!(
         madvise,
         SYS_madvise,
-        OneOf(2, INHERITANCE),
-        "selects the memory that a branch's copier inherits; changes no mapping"
+        OneOf(2, MAPPING_FLAGS),
+        "selects the memory that a branch's copier inherits, and keeps huge pages out; changes no content"
     ),
     allowed!(clone, SYS_clone, OneOf(0, COPIER_FLAGS), "starts a branch's copier, always a process and never a thread"),
-    allowed!(eventfd2, SYS_eventfd2, Any, "creates the eventfd on which a copier reports completion"),
     allowed!(close_range, SYS_close_range, Any, "a copier closes its inherited file descriptors"),
-    allowed!(pread64, SYS_pread64, OneOf(0, PAGEMAP), "reads the worker's pagemap where the kernel lacks PAGEMAP_SCAN"),
-    allowed!(pwrite64, SYS_pwrite64, Any, "a copier writes the extents into the new layer; writes the page file"),
+    allowed!(
+        pread64,
+        SYS_pread64,
+        OneOf(0, READABLE),
+        "reads the worker's pagemap where the kernel lacks PAGEMAP_SCAN; compares memory with a sealed layer"
+    ),
+    allowed!(
+        pwrite64,
+        SYS_pwrite64,
+        Any,
+        "a copier writes the changed pages into the new layer; writes their list, and the page file"
+    ),
     allowed!(
         mmap,
         SYS_mmap,
-        OverRam(&[("the page file", 1), DISK_CACHE]),
-        "maps memory that has been paged out, and disk reads that took long"
+        OverRam(&[MAPPABLE, DISK_CACHE]),
+        "maps memory that has been frozen or paged out, and disk reads that took long"
     ),
     allowed!(tgkill, SYS_tgkill, Kick(2), "kicks a vCPU out of the guest"),
     allowed!(getpid, SYS_getpid, Any, "called by the C library before tgkill"),
@@ -239,6 +250,7 @@ pub const ZYGOTE: &[Allowed] = &[
         OneOf(1, &[DISK_SOCKET[0], ("63", DISK_CACHE.1)]),
         "gives the disk's socket and the disk cache their fixed numbers"
     ),
+    allowed!(eventfd2, SYS_eventfd2, Any, "creates the eventfd through which vCPUs wake the control thread"),
     allowed!(wait4, SYS_wait4, Any, "reaps workers that have exited"),
     allowed!(epoll_wait, SYS_epoll_wait, Any, "waits for the node's requests and for workers to exit"),
     allowed!(epoll_pwait, SYS_epoll_pwait, Any, "same as epoll_wait"),
@@ -247,7 +259,7 @@ pub const ZYGOTE: &[Allowed] = &[
         userfaultfd,
         SYS_userfaultfd,
         OneOf(0, &[("O_CLOEXEC|O_NONBLOCK|UFFD_USER_MODE_ONLY", Factory::USER_MODE_FLAGS)]),
-        "creates the userfaultfd of a child on the software CPU, before its guest runs"
+        "creates the userfaultfds of a machine on the software CPU, before its guest runs"
     ),
     allowed!(mmap, SYS_mmap, Any, "builds a shell and maps an image"),
     allowed!(mprotect, SYS_mprotect, Any, "sets up the stacks of a worker's threads"),

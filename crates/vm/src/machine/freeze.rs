@@ -2,36 +2,40 @@
 //!
 //! ```text
 //! first parent     pause ─▶ capture ─▶ map its memfd privately ─▶ seal ─▶ resume          no copy
-//! child            pause ─▶ capture ─▶ scan its private pages ─▶ fork the copier ─▶ resume ─▶ copier writes ─▶ seal
+//! child            pause ─▶ capture ─▶ find its changes ─▶ fork the copier ─▶ resume ─▶ copier writes
 //! ```
 //!
 //! All fallible steps come before the point of no return; after a failure the machine continues unchanged. After a freeze the
-//! first parent is an ordinary child of its own image.
+//! first parent is an ordinary child of its own image. The changes of a child are [assembled](crate::image::assembly) into an
+//! image by the node.
 
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use thiserror::Error;
 use types::manifest::{WORKING_SET_RUNS_MAX, WorkingSetRun};
-use types::{ExtentIndex, ExtentMap, LayerIndex, PAGE_SIZE, PageIndex, Reason, Run, Source};
+use types::{ExtentIndex, ExtentMap, LayerIndex, PageIndex, Reason, Run, Source};
 
 use super::{Backing, Ended, Machine, PauseError};
 use crate::host::Host;
-use crate::image::Image;
+use crate::image::assembly::{Assembly, AssemblyError, Inputs};
+use crate::image::changes::Changes;
+use crate::image::copier_link::CopierLink;
+use crate::image::{Image, Policy};
 use crate::memfd;
 use crate::state::{self, MachineState, StateError};
-use crate::sys::copier::{self, Copier, CopyJob, Turn};
+use crate::sys::copier::{self, RegionCopy, Sockets, Turn};
 use crate::sys::pagemap::scan_touched;
 use crate::sys::slot::{Content, Piece};
 
 /// The result of a freeze: the new image, with timings and sizes.
 #[derive(Debug)]
 pub struct Frozen {
-    /// The image, sealed and complete.
+    /// The image.
     pub image: Arc<Image>,
     /// Timings and sizes of the freeze.
     pub report: FreezeReport,
@@ -51,9 +55,9 @@ pub struct FreezeReport {
     pub scan: Duration,
     /// Part of the stall: time to fork the process that copies dirty memory, or to remap the memory of a booted machine.
     pub instant: Duration,
-    /// Time from when the guest resumed until its dirty memory was completely copied.
+    /// Time from when the guest resumed until its changes were completely copied; 0 if nobody waited for that.
     pub copy: Duration,
-    /// Pages that the machine had written since it was forked; 0 for a first parent, where they are not counted.
+    /// Pages that the machine had written since its last freeze or its fork; 0 for a first parent, where they are not counted.
     pub dirty_pages: u64,
     /// Extents that were copied into the image's own layer; 0 for a first parent.
     pub copied_extents: u64,
@@ -91,55 +95,40 @@ impl FreezeError {
     }
 }
 
-/// Granularity at which a child's memory is copied.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Copied {
-    /// Copy whole extents: those that the child has written to, and untouched neighbours that keep the extent map small.
-    Extents,
-    /// Copy only the pages that the child has written, and nothing of its base image, which may be partially resident. They are
-    /// copied during the pause, since a forked copier would inherit the child's memory but not its userfaultfd. The base's
-    /// extent map is kept; the copied pages are those that are not holes in the new layer.
-    Pages,
+/// The means by which a child copies its changes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CopyOrder<'a> {
+    /// An empty layer for each region.
+    pub(crate) layers: &'a [File],
+    pub(crate) sockets: Sockets<'a>,
+    /// Whether a copier may be forked. Otherwise the pages are copied during the pause.
+    pub(crate) may_fork: bool,
+    /// Whether a userfaultfd tracks writes to some of the machine's memory.
+    pub(crate) is_tracked: bool,
 }
 
 /// A freeze in progress: the state is captured and the machine runs again while the image is being completed.
 #[derive(Debug)]
 #[must_use = "the image is only complete after `finish`"]
 pub struct Freezing {
-    instant: Captured,
     image: Arc<Image>,
+    report: FreezeReport,
+    /// The assembly of the image, unless the machine was a first parent.
+    assembly: Option<Arc<Assembly>>,
+    began_copy: Instant,
 }
 
 /// Data captured during the pause: everything of an image except its layers.
 #[derive(Debug)]
-#[must_use = "the dirty extents are only copied after `finish_copy`"]
 pub(crate) struct Captured {
     pub(crate) state: MachineState,
-    /// The new image's extent map for each region. It refers to the base image's layers and to the new layer.
+    /// The extent map of each region of a first parent.
     pub(crate) maps: Vec<ExtentMap>,
+    /// The changes in each region of a child.
+    pub(crate) changes: Vec<Changes>,
     /// Number of the mark at which the node keeps the disk; 0 without a disk.
     pub(crate) disk_mark: u64,
-    report: FreezeReport,
-    began_copy: Instant,
-    /// The process that copies the dirty memory. `None` if nothing is copied in the background.
-    copier: Option<Copier>,
-}
-
-impl Captured {
-    /// Returns the copier process, if any. Poll [`Copier::descriptors`] to learn when the copy may have finished.
-    pub(crate) fn copier(&self) -> Option<&Copier> {
-        self.copier.as_ref()
-    }
-
-    /// Waits until the touched extents are copied.
-    pub(crate) fn finish_copy(&mut self) -> Result<FreezeReport, FreezeError> {
-        if let Some(copier) = self.copier.take() {
-            copier.finish().map_err(step("copying the touched extents"))?;
-            failpoint!("freeze.copy", |source| FreezeError::Step { step: "copying the touched extents", source });
-            self.report.copy = self.began_copy.elapsed();
-        }
-        Ok(self.report)
-    }
+    pub(crate) report: FreezeReport,
 }
 
 impl Freezing {
@@ -148,16 +137,22 @@ impl Freezing {
     /// # Errors
     /// If copying or sealing fails. The machine is not affected.
     pub fn finish(self) -> Result<Frozen, FreezeError> {
-        let Self { mut instant, image } = self;
-        let report = instant.finish_copy()?;
-        image.seal().map_err(step("sealing the image"))?;
+        let Self { image, mut report, assembly, began_copy } = self;
+        let Some(assembly) = assembly else { return Ok(Frozen { image, report }) };
+
+        assembly.finish().map_err(|error| match error {
+            AssemblyError::Step { step, source } => FreezeError::Step { step, source },
+            AssemblyError::Absent(error) => step("completing the image")(io::Error::other(error)),
+        })?;
+        report.copy = began_copy.elapsed();
         Ok(Frozen { image, report })
     }
 }
 
 impl Machine {
-    /// Makes an image of the machine at this instant. If the machine runs, it is paused for that, and resumes before the image
-    /// is complete. Returns when the image is complete.
+    /// Makes an image of a machine in this process. If the machine runs, it is paused for that, and resumes before the image is
+    /// complete. Returns when the image is complete. Only a pool rebases its machines, so each such image builds on the one that
+    /// the machine was forked from.
     ///
     /// # Errors
     /// If the machine has stopped or does not pause in time, or its state or memory cannot be captured.
@@ -170,43 +165,44 @@ impl Machine {
     /// # Errors
     /// As [`Machine::freeze`].
     pub fn begin_freeze(&mut self, host: &Host) -> Result<Freezing, FreezeError> {
-        let base = self.image().cloned();
-        let layers = match &base {
-            None => Vec::new(),
-            Some(_) => memfd::new_layers(self.class).map_err(step("memfd_create"))?,
+        let Some(base) = self.image().cloned() else {
+            let report = self.capture_first_parent()?.report;
+            let image = Arc::clone(self.image().expect("a frozen first parent is backed by its image"));
+            return Ok(Freezing { image, report, assembly: None, began_copy: Instant::now() });
         };
-        let instant = self.capture_instant(host, &layers, Copied::Extents)?;
-        let image = match base {
-            None => Arc::clone(self.image().expect("a frozen first parent is backed by its image")),
-            Some(base) => {
-                let (maps, state) = (instant.maps.clone(), instant.state.clone());
-                Arc::new(Image::branched(&base, self.frame.core.cpu.of_images(), state, maps, layers, self.identity_page))
-            }
+
+        let layers = memfd::new_layers(self.class).map_err(step("memfd_create"))?;
+        let (copier, [messages, lifeline]) = CopierLink::new(self.class.memory()).map_err(step("creating a socket"))?;
+        let sockets = Sockets { messages: messages.as_fd(), lifeline: lifeline.as_fd() };
+        let order = CopyOrder { layers: &layers, sockets, may_fork: true, is_tracked: false };
+        let Captured { state, changes, mut report, .. } = self.capture_changes(host, order)?;
+        let began_copy = Instant::now();
+        report.dirty_pages = changes.iter().map(|changes| changes.written.len()).sum();
+
+        let inputs = Inputs {
+            previous: base.regions(),
+            changes,
+            layers,
+            copier: Some(Arc::new(copier)),
+            arriving: None,
+            policy: Policy::PLAIN,
         };
-        Ok(Freezing { instant, image })
+        let assembly = Arc::new(Assembly::new(inputs));
+        report.copied_extents = assembly.extent_count();
+        let regions = assembly.early_regions().expect("the plain policy makes no loose pages");
+        let image = Image::new(self.frame.core.cpu.of_images(), state, self.class, regions, self.identity_page, Some(&base));
+        Ok(Freezing { image: Arc::new(image), report, assembly: Some(assembly), began_copy })
     }
 
-    /// Captures the machine at this instant. If an image already backs it, its dirty memory is copied into `new_layers`, which
-    /// has one empty layer for each region.
-    pub(crate) fn capture_instant(
-        &mut self,
-        host: &Host,
-        new_layers: &[File],
-        copied: Copied,
-    ) -> Result<Captured, FreezeError> {
+    /// Captures a machine that has its own memory, and makes that memory an image.
+    pub(crate) fn capture_first_parent(&mut self) -> Result<Captured, FreezeError> {
         if let Some(ended) = self.ended() {
             return Err(FreezeError::Ended(ended));
         }
-        match &self.backing {
-            Backing::Own(memfds) => {
-                let layers: io::Result<Vec<File>> = memfds.iter().map(File::try_clone).collect();
-                self.freeze_in_place(layers.map_err(step("duplicating a descriptor"))?)
-            }
-            Backing::Image(base) => {
-                let base = Arc::clone(base);
-                self.freeze_by_copier(host, &base, new_layers, copied)
-            }
-        }
+
+        let Backing::Own(memfds) = &self.backing else { unreachable!("the caller has checked that there is no image") };
+        let layers: io::Result<Vec<File>> = memfds.iter().map(File::try_clone).collect();
+        self.freeze_in_place(layers.map_err(step("duplicating a descriptor"))?)
     }
 
     fn freeze_in_place(&mut self, layers: Vec<File>) -> Result<Captured, FreezeError> {
@@ -232,59 +228,56 @@ impl Machine {
         self.backing = Backing::Image(Arc::new(image));
         sealed.map_err(step("sealing the image"))?;
         pause.report.instant = pause.lap();
-        Ok(Captured { state, maps, disk_mark, report: pause.end(), began_copy: Instant::now(), copier: None })
+        Ok(Captured { state, maps, changes: Vec::new(), disk_mark, report: pause.end() })
     }
 
-    fn freeze_by_copier(
-        &mut self,
-        host: &Host,
-        base: &Arc<Image>,
-        new_layers: &[File],
-        copied: Copied,
-    ) -> Result<Captured, FreezeError> {
-        assert_eq!(new_layers.len(), base.regions().len(), "a new layer for each region");
+    /// Captures a machine that has an image, and starts copying the pages that have changed since its last one.
+    pub(crate) fn capture_changes(&mut self, host: &Host, order: CopyOrder<'_>) -> Result<Captured, FreezeError> {
+        assert_eq!(order.layers.len(), self.memory.slots().len(), "a new layer for each region");
+        if let Some(ended) = self.ended() {
+            return Err(FreezeError::Ended(ended));
+        }
+
         let turn = Turn::wait();
         let mut pause = Pause::begin(self)?;
         let (state, disk_mark) = pause.capture(self)?;
-        let mut maps = Vec::with_capacity(new_layers.len());
-        let (mut jobs, mut inherited) = (Vec::new(), Vec::new());
-        for (number, (region, layer)) in base.regions().iter().zip(new_layers).enumerate() {
-            let pages = self.written_pages(host, number).map_err(step("reading the pagemap"))?;
-            pause.report.dirty_pages += pages.iter().map(|pages| pages.end - pages.start).sum::<u64>();
-            let overlay = region.map().overlay(&extents_of(&pages), region.next_layer());
-            let job = |at: u64, bytes: u64| {
-                let len = usize::try_from(bytes).expect("64-bit host");
-                CopyJob { from: self.memory.slot_address(number, at), len, to: layer.as_fd(), at }
-            };
-            let of_extents = |extents: &Range<u32>| {
-                job(u64::from(extents.start) * types::EXTENT_SIZE, extents.len() as u64 * types::EXTENT_SIZE)
-            };
-            // Let the copier inherit whole extents, not single pages, since each inherited range splits the mapping further.
-            inherited.extend(overlay.copied.iter().map(of_extents).map(|job| (job.from, job.len)));
-            match copied {
-                Copied::Extents => {
-                    pause.report.copied_extents += overlay.copied.iter().map(|extents| extents.len() as u64).sum::<u64>();
-                    jobs.extend(overlay.copied.iter().map(of_extents));
-                    maps.push(overlay.map);
-                }
-                Copied::Pages => {
-                    let of_pages = |pages: &Range<u64>| job(pages.start * PAGE_SIZE, (pages.end - pages.start) * PAGE_SIZE);
-                    jobs.extend(pages.iter().map(of_pages));
-                    maps.push(region.map().clone());
-                }
-            }
-        }
+
+        let changes: io::Result<Vec<Changes>> =
+            (0..order.layers.len()).map(|region| self.take_changes(host, region, order.is_tracked)).collect();
+        let changes = changes.map_err(step("reading the pagemap"))?;
         pause.report.scan = pause.lap();
+
         failpoint!("freeze.copier", |source| FreezeError::Step { step: "forking the copier", source });
-        let copier = match copied {
-            Copied::Extents => Some(turn.start(&self.memory, &inherited, &jobs).map_err(step("forking the copier"))?),
-            Copied::Pages => {
-                copier::copy_in_place(&self.memory, &jobs).map_err(step("copying the touched pages"))?;
-                None
-            }
-        };
+        let regions: Vec<RegionCopy<'_>> = (self.memory.slots().iter().zip(&changes).zip(order.layers))
+            .map(|(((_, slot), changes), layer)| RegionCopy { slot, pages: &changes.written, layer: layer.as_fd() })
+            .collect();
+        if order.may_fork {
+            turn.start(&regions, order.sockets).map_err(step("forking the copier"))?;
+        } else {
+            self.copy_during_pause(&regions, order.sockets.messages).map_err(step("copying the written pages"))?;
+        }
         pause.report.instant = pause.lap();
-        Ok(Captured { state, maps, disk_mark, report: pause.end(), began_copy: Instant::now(), copier })
+
+        #[cfg(feature = "testing")]
+        self.write_full_copy();
+        Ok(Captured { state, maps: Vec::new(), changes, disk_mark, report: pause.end() })
+    }
+
+    fn copy_during_pause(&self, regions: &[RegionCopy<'_>], socket: BorrowedFd<'_>) -> io::Result<()> {
+        for (number, region) in regions.iter().enumerate() {
+            region.pages.ranges().try_for_each(|pages| self.touch(number, pages))?;
+        }
+        copier::copy_without_copier(regions, socket)
+    }
+
+    #[cfg(feature = "testing")]
+    fn write_full_copy(&mut self) {
+        let Some(file) = self.full_copy.take() else { return };
+        let mut bytes = vec![0; types::EXTENT_LEN];
+        for page in self.pages_of_region(0).step_by(16) {
+            self.memory.read(self.guest_address(0, page), &mut bytes).expect("RAM");
+            std::os::unix::fs::FileExt::write_all_at(&file, &bytes, page * types::PAGE_SIZE).expect("room for the full copy");
+        }
     }
 
     /// Returns the extents that the machine has read or written so far. Nearby runs are merged until they fit in a manifest
@@ -395,19 +388,6 @@ impl Drop for Pause {
             monitor.run();
         }
     }
-}
-
-/// Returns the extents that contain these pages. Both lists are ascending and disjoint.
-fn extents_of(pages: &[Range<u64>]) -> Vec<Range<u32>> {
-    let mut touched: Vec<Range<u32>> = Vec::new();
-    for pages in pages {
-        let extents = PageIndex(pages.start).extent().0..PageIndex(pages.end - 1).extent().0 + 1;
-        match touched.last_mut() {
-            Some(last) if extents.start <= last.end => last.end = last.end.max(extents.end),
-            _ => touched.push(extents),
-        }
-    }
-    touched
 }
 
 /// Fills all holes shorter than [`types::extents::ZERO_RUN_EXTENTS`] with zeros, and returns the resulting map. `filled` is the

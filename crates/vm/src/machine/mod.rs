@@ -1,9 +1,11 @@
 //! One machine (microVM): its vCPUs, its memory, and what backs that memory.
 
+mod changes;
 pub(crate) mod frame;
 pub mod freeze;
 pub(crate) mod monitor;
 mod page_out;
+pub(crate) mod rebase;
 mod suspend;
 pub(crate) mod vcpu;
 
@@ -13,14 +15,17 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use thiserror::Error;
 use types::{GuestAddress, MachineId, RegionKind};
 
 use crate::class::Class;
 use crate::device::Interest;
 use crate::device::serial::Console;
+use crate::device::virtio::mapped::MappedPages;
 pub use crate::ended::Ended;
 use crate::image::Image;
+use crate::page_set::PageSet;
 pub use crate::state;
 use crate::sys::guest_memory::{GuestMemory, GuestMemoryError};
 use crate::sys::slot::Slot;
@@ -50,6 +55,13 @@ pub struct Machine {
     suspended: Option<Box<state::MachineState>>,
     pause_timeout: Duration,
     paged_out: page_out::PagedOut,
+    /// The pages whose mappings the devices have changed.
+    pub(crate) mapped: Arc<Mutex<MappedPages>>,
+    /// For each region, the changed pages that the pagemap may no longer show: see [`changes`].
+    pending: Vec<PageSet>,
+    /// A file into which the next freeze writes all RAM, for a test to compare the image with.
+    #[cfg(feature = "testing")]
+    pub(crate) full_copy: Option<File>,
     pub(crate) stages: ForkStages,
 }
 
@@ -85,6 +97,8 @@ impl Machine {
     pub(crate) fn new(id: MachineId, frame: Frame, slots: Vec<(RegionKind, Slot)>, backing: Backing, class: Class) -> Self {
         let memory = GuestMemory::over(slots, frame.core.vm.listener());
         frame.core.bus.lock().set_memory(Some(memory.for_devices()));
+        let mapped = Arc::clone(&frame.core.bus.lock().mapped);
+        let pending = vec![PageSet::default(); memory.slots().len()];
         Self {
             id,
             frame,
@@ -96,6 +110,10 @@ impl Machine {
             suspended: None,
             pause_timeout: if class.disk().is_some() { POST_COPY_PAUSE_TIMEOUT } else { PAUSE_TIMEOUT },
             paged_out: page_out::PagedOut::default(),
+            mapped,
+            pending,
+            #[cfg(feature = "testing")]
+            full_copy: None,
             stages: ForkStages::default(),
         }
     }

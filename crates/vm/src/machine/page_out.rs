@@ -7,7 +7,7 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
 
-use types::{EXTENT_PAGES, GuestAddress, PAGE_SIZE, RegionKind};
+use types::{EXTENT_PAGES, PAGE_SIZE};
 
 use super::freeze::{FreezeError, Pause, step};
 use super::{Backing, Machine};
@@ -18,21 +18,11 @@ use crate::sys::pagemap::scan_private;
 /// Maximum number of separate ranges of a region. Each one splits the mapping, and a process has at most 65,530 mappings.
 const RANGES_MAX: usize = 4096;
 
-/// For each region, the ranges of pages that are mapped from the page file: whole extents, ascending and not adjacent.
+/// For each region, the ranges of pages that were ever mapped from a page file: whole extents, ascending and not adjacent.
 #[derive(Debug, Default)]
 pub(super) struct PagedOut(Vec<Vec<Range<u64>>>);
 
 impl Machine {
-    /// Returns the pages of a region that may differ from the machine's image, in ascending order.
-    pub(super) fn written_pages(&self, host: &Host, region: usize) -> io::Result<Vec<Range<u64>>> {
-        let mut pages = self.private_pages(host, region)?;
-        if let ((RegionKind::Ram(start), slot), Some(disk)) = (&self.memory.slots()[region], self.frame.core.bus.lock().disk())
-        {
-            pages.extend(disk.mapped.lock().within(&(start.0 / PAGE_SIZE..(start.0 + slot.len() as u64) / PAGE_SIZE)));
-        }
-        Ok(union(pages, self.paged_out.0.get(region).map_or(&[], Vec::as_slice)))
-    }
-
     fn private_pages(&self, host: &Host, region: usize) -> io::Result<Vec<Range<u64>>> {
         let (slot, mut pages) = (&self.memory.slots()[region].1, Vec::new());
         scan_private(&host.pagemap, slot.start(), slot.len() as u64, |range| pages.push(range))?;
@@ -82,16 +72,11 @@ impl Machine {
     fn move_to_file(&mut self, region: usize, pages: Range<u64>, file: BorrowedFd<'_>, offset: u64) -> Result<(), FreezeError> {
         let bytes = pages.start * PAGE_SIZE..pages.end * PAGE_SIZE;
         let (at, len) = (offset + bytes.start, usize::try_from(bytes.end - bytes.start).expect("64-bit host"));
-        // A userfaultfd of the software CPU does not report the kernel's accesses, so absent pages are fetched first.
-        if let RegionKind::Ram(start) = self.memory.slots()[region].0 {
-            for page in pages.clone() {
-                let touched = self.memory.load_u64(GuestAddress(start.0 + page * PAGE_SIZE));
-                touched.map_err(|error| step("reading guest memory")(io::Error::other(error)))?;
-            }
-        }
+        self.touch(region, pages.clone()).map_err(step("reading guest memory"))?;
         let job = CopyJob { from: self.memory.slot_address(region, bytes.start), len, to: file, at };
-        copier::copy_in_place(&self.memory, &[job]).map_err(step("writing the page file"))?;
-        // Record the range first: if mapping fails halfway, a branch must still copy it.
+        copier::copy_in_place(&self.memory, &job).map_err(step("writing the page file"))?;
+        // Record the range first: if mapping fails halfway, a freeze must still copy it.
+        self.pending[region].insert(pages.clone());
         let known = &mut self.paged_out.0[region];
         *known = union(vec![pages], known);
         self.memory.slots_mut()[region].1.map_file_over(bytes, file, at).map_err(step("mapping the page file"))

@@ -10,7 +10,7 @@ use super::machine::Jailed;
 use super::mail::Running;
 use super::seats::Prepared;
 use super::worker::{Worker, cgroup_error};
-use super::{ForkOptions, Inner, PoolError, code, keeper};
+use super::{ForkOptions, Inner, PoolError, code, keeper, placer};
 use crate::image::Image;
 use crate::worker::monotonic_ns;
 use crate::worker::protocol::{self, DESCRIPTORS_MAX, ToWorker};
@@ -159,7 +159,7 @@ fn send_fork(
     let become_child = |worker: Arc<Worker>| {
         worker.assign(id, image.disk().cloned(), worker.disk_cache(image), &volumes);
         let jailed = Jailed::child(id, inner, worker, image, limit_bytes);
-        options.limit_bytes.map_or(Ok(()), |_| jailed.limit_memory(0)).map(|()| jailed)
+        options.limit_bytes.map_or(Ok(()), |_| jailed.last.limit_memory(0)).map(|()| jailed)
     };
     if let Some(Prepared { worker, latch }) = demand.take_prepared() {
         let shell_ns = monotonic_ns();
@@ -174,6 +174,7 @@ fn send_fork(
     let jailed = become_child(worker)?;
     code::attach(inner, &jailed.worker, image)?;
     jailed.worker.send_disk_cache(jailed.worker.disk.get().and_then(|disk| disk.cache()).as_deref())?;
+    placer::start(&jailed.worker, image)?;
     let bytes = image.wire().to_vec();
     let fork = match image.unsettled() {
         None => ToWorker::Fork { id, image: bytes },
@@ -181,7 +182,7 @@ fn send_fork(
             jailed.worker.await_watched(host_image);
             // A process forked by the worker would inherit its memory but not its userfaultfd. Reading an absent page there
             // would put a zero page into the image, visible to all children.
-            let is_alone = !jailed.worker.lock_processes(true).map_err(cgroup_error)?;
+            let is_alone = !jailed.worker.lock_processes().map_err(cgroup_error)?;
             let keeps_watch = Guard::WorkerKeepsUserfaultfd.stands();
             ToWorker::ForkWatched { id, image: bytes, arriving: image.arriving_layers(), is_alone, keeps_watch }
         }

@@ -1,34 +1,28 @@
-//! Node-side handle of a machine in its worker process: boot, freeze and other requests.
+//! Node-side handle of a machine in its worker process: its boot, and simple requests.
 
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use types::MachineId;
 use types::manifest::{WORKING_SET_RUNS_MAX, WorkingSetRun};
-use types::volume::{MOUNTS_MAX, Mode};
+use types::volume::MOUNTS_MAX;
 
-use super::worker::{Worker, overhead_bytes};
+use super::last_image::LastImage;
+use super::worker::Worker;
 use super::{Inner, PoolError, keeper};
 use crate::class::Class;
 use crate::disk::{Disk, Volume};
-use crate::image::complete::{CompleteError, complete};
-use crate::image::{Image, check_map};
-use crate::machine::{Ended, FreezeReport, Frozen};
+use crate::image::Image;
+use crate::machine::Ended;
 use crate::memfd;
 use crate::probe::{Command, Reply};
-use crate::state::MachineState;
-use crate::worker::protocol::{self, Failure, ToWorker, WireFrozen};
+use crate::worker::protocol::ToWorker;
 
 /// Timeout for reading the console. The worker is not killed if it expires.
 const CONSOLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of sealing retries. The kernel refuses to seal while a page is in use elsewhere.
-const SEAL_ATTEMPTS: u32 = 20;
-/// Maximum encoded size in bytes of one run (range of extents) in an extent map.
-const RUN_SIZE_MAX: usize = 9;
-/// Maximum encoded size in bytes of an image's other fields, including its volumes.
-const OTHER_SIZE_MAX: usize = 1024 + MOUNTS_MAX * 512;
 
 /// A machine that runs in a jailed worker process. Dropping it kills the machine.
 #[derive(Debug)]
@@ -37,10 +31,11 @@ pub struct Jailed {
     pub(super) inner: Arc<Inner>,
     pub(super) worker: Arc<Worker>,
     pub(super) backing: Mutex<Backing>,
-    pub(super) page_file: OnceLock<std::fs::File>,
+    pub(super) last: Arc<LastImage>,
+    /// Whether [`Jailed::set_running`] has paused the machine.
+    pub(super) is_stopped: AtomicBool,
     /// The last result of [`Jailed::measure`].
     pub(super) measured: Mutex<Option<(u64, Duration)>>,
-    limit_bytes: u64,
 }
 
 /// Backing of a machine's memory.
@@ -50,21 +45,9 @@ pub(super) enum Backing {
     Own(Vec<std::fs::File>),
     Image {
         image: Arc<Image>,
-        /// Bytes held by images made from this machine, which the kernel charges to its worker.
-        branched_bytes: u64,
-        /// Whether the worker once had a shared mapping of the image's memory, through which it could still write: see
-        /// [`Image::seal_for_mapping`].
+        /// Whether the worker once had a shared mapping of the image's memory, through which it could still write.
         was_first_parent: bool,
     },
-}
-
-/// A worker's report of a freeze, after validation.
-struct Checked {
-    state: MachineState,
-    maps: Vec<types::ExtentMap>,
-    identity_page: Option<types::GuestAddress>,
-    disk: Option<Disk>,
-    report: FreezeReport,
 }
 
 pub(super) fn boot_probe(inner: &Arc<Inner>, class: Class, id: MachineId) -> Result<Jailed, PoolError> {
@@ -86,15 +69,7 @@ pub(super) fn boot(
     let copies = copies.map_err(|source| PoolError::Step { step: "duplicating a descriptor", source })?;
     let (worker, _) = keeper::Demand::of(inner, class).take()?;
     worker.assign(id, disk, None, &[]);
-    let jailed = Jailed {
-        id,
-        inner: Arc::clone(inner),
-        worker,
-        backing: Mutex::new(Backing::Own(memory)),
-        page_file: OnceLock::new(),
-        measured: Mutex::default(),
-        limit_bytes,
-    };
+    let jailed = Jailed::new(id, inner, worker, Backing::Own(memory), limit_bytes);
     let descriptors: Vec<BorrowedFd<'_>> = copies.iter().map(AsFd::as_fd).collect();
     jailed.worker.send(request, &descriptors)?;
     jailed.worker.wait(|mail| mail.running)?;
@@ -104,15 +79,18 @@ pub(super) fn boot(
 impl Jailed {
     /// Creates the handle of a child whose worker has not received the fork request yet.
     pub(super) fn child(id: MachineId, inner: &Arc<Inner>, worker: Arc<Worker>, image: &Arc<Image>, limit_bytes: u64) -> Self {
-        let backing = Backing::Image { image: Arc::clone(image), branched_bytes: 0, was_first_parent: false };
+        Self::new(id, inner, worker, Backing::Image { image: Arc::clone(image), was_first_parent: false }, limit_bytes)
+    }
+
+    fn new(id: MachineId, inner: &Arc<Inner>, worker: Arc<Worker>, backing: Backing, limit_bytes: u64) -> Self {
         Self {
             id,
             inner: Arc::clone(inner),
+            last: LastImage::new(Arc::clone(&worker), limit_bytes),
             worker,
             backing: Mutex::new(backing),
-            page_file: OnceLock::new(),
+            is_stopped: AtomicBool::new(false),
             measured: Mutex::default(),
-            limit_bytes,
         }
     }
 
@@ -149,149 +127,6 @@ impl Jailed {
     /// Kills the machine. Its process and resources are released asynchronously.
     pub fn kill(&self) {
         self.worker.kill();
-    }
-
-    /// Makes an image of the machine at this instant. The machine is paused for that, and resumes before the image is complete.
-    ///
-    /// # Errors
-    /// If the worker fails, times out or sends an invalid response. The machine continues unchanged unless it has stopped.
-    pub fn freeze(&self) -> Result<Frozen, PoolError> {
-        let cpu = self.inner.host.cpu_of(self.class());
-        let cpu = cpu.map_err(|error| PoolError::Failed(Failure::of(&error, error.remedy())))?.of_images();
-        // Holding this lock allows only one freeze at a time, which is all that the worker supports.
-        let mut backing = self.backing.lock();
-        self.worker.mail().await_frozen();
-        match &mut *backing {
-            Backing::Own(memory) => {
-                let memory = std::mem::take(memory);
-                let frozen = self.worker.send(&ToWorker::Freeze, &[]).and_then(|()| self.wait_for_frozen());
-                let frozen = match frozen.and_then(|wire| self.check(*wire, &[1; 3])) {
-                    Ok(frozen) => frozen,
-                    Err(error) => {
-                        *backing = Backing::Own(memory);
-                        return Err(error);
-                    }
-                };
-                let Checked { state, maps, identity_page, disk, report } = frozen;
-                let image = Image::first(cpu, state, self.class(), maps, memory, identity_page).with_disk(disk);
-                let image = Arc::new(image);
-                // The kernel charges the image's memory to the worker.
-                let branched_bytes = image.own_bytes().unwrap_or(0);
-                *backing = Backing::Image { image: Arc::clone(&image), branched_bytes, was_first_parent: true };
-                self.limit_memory(branched_bytes).unwrap_or_default();
-                self.seal_against_worker(&image)?;
-                Ok(Frozen { image, report })
-            }
-            Backing::Image { image: base, branched_bytes, was_first_parent } => {
-                let layers = memfd::new_layers(self.class());
-                let layers = layers.map_err(|source| PoolError::Step { step: "memfd_create", source })?;
-                // Raise the worker's limit: the kernel charges the copied memory to the worker for as long as the image lives.
-                // While the copier runs, pages that the guest writes again are duplicated and charged too.
-                self.limit_memory(*branched_bytes + self.class().memory().bytes() + self.limit_bytes)?;
-                let descriptors: Vec<BorrowedFd<'_>> = layers.iter().map(AsFd::as_fd).collect();
-                // If the base image may be partially resident, the worker must not fork a copier process, so it copies only the
-                // pages that its guest has written. The node then fills in the rest of those extents from the base.
-                let is_settled = base.unsettled().is_none() && self.worker.may_have_processes();
-                let request = if is_settled { ToWorker::Freeze } else { ToWorker::FreezePages };
-                let frozen = self.worker.send(&request, &descriptors).and_then(|()| self.wait_for_frozen());
-                let counts: Vec<usize> = base.regions().iter().map(|region| region.layers().len() + 1).collect();
-                let checked = frozen.and_then(|wire| self.check(*wire, &counts));
-                let checked = checked.and_then(|mut checked| {
-                    if !is_settled {
-                        let began = std::time::Instant::now();
-                        (checked.maps, checked.report.copied_extents) =
-                            complete(base, &layers, began + self.inner.settings.page_timeout).map_err(incomplete)?;
-                        checked.report.copy += began.elapsed();
-                    }
-                    Ok(checked)
-                });
-                let Checked { state, maps, identity_page, disk, report } = match checked {
-                    Ok(checked) => checked,
-                    Err(error) => {
-                        // Empty the new layers: the worker may already have written to them, and must not keep that memory.
-                        layers.iter().for_each(|layer| memfd::empty(layer).unwrap_or_default());
-                        if self.limit_memory(*branched_bytes).is_err() {
-                            self.worker
-                                .kill_as_crashed("cannot restore the worker's memory limit after a failed freeze".to_owned());
-                        }
-                        return Err(error);
-                    }
-                };
-                let image = Image::branched(base, cpu, state, maps, layers, identity_page).with_disk(disk);
-                if *was_first_parent {
-                    self.seal_against_worker(&image)?;
-                } else {
-                    image.seal().map_err(|source| PoolError::Step { step: "sealing the image", source })?;
-                }
-                *branched_bytes += image.own_bytes().unwrap_or(0);
-                self.limit_memory(*branched_bytes).unwrap_or_default();
-                Ok(Frozen { image: Arc::new(image), report })
-            }
-        }
-    }
-
-    /// Seals an image so that the worker cannot change it even through a writable mapping. If the worker still has one, sealing
-    /// fails and the worker is killed.
-    fn seal_against_worker(&self, image: &Image) -> Result<(), PoolError> {
-        let mut sealed = image.seal_for_mapping();
-        for _ in 0..SEAL_ATTEMPTS {
-            if sealed.is_ok() {
-                return Ok(());
-            }
-            std::thread::sleep(Duration::from_millis(5));
-            sealed = image.seal_for_mapping();
-        }
-        self.worker.kill_as_crashed("cannot seal the machine's memory: a writable mapping still exists".to_owned());
-        sealed.map_err(|source| PoolError::Step { step: "sealing the image", source })
-    }
-
-    fn wait_for_frozen(&self) -> Result<Box<WireFrozen>, PoolError> {
-        self.worker.wait(|mail| mail.frozen.take())?.map_err(PoolError::Failed)
-    }
-
-    /// Validates what a worker reports about a freeze. Workers are not trusted, so every number is checked.
-    fn check(&self, wire: WireFrozen, layer_counts: &[usize]) -> Result<Checked, PoolError> {
-        let invalid = |what: String| PoolError::Lie { what };
-        let mut state = MachineState::decode(&wire.state).map_err(|error| invalid(error.to_string()))?;
-        if state.vcpu_count() != usize::from(self.class().vcpu_count()) {
-            return Err(invalid(format!("a state with {} vCPUs", state.vcpu_count())));
-        }
-        let regions = self.class().regions();
-        if wire.maps.len() != regions.len() {
-            return Err(invalid(format!("{} regions", wire.maps.len())));
-        }
-        for ((map, (_, bytes)), count) in wire.maps.iter().zip(&regions).zip(layer_counts) {
-            check_map(map, *bytes, *count).map_err(|error| invalid(error.to_string()))?;
-        }
-        let is_ram = |at: types::GuestAddress| crate::class::RamLayout::of(self.class().memory()).contains(at);
-        if let Some(page) = wire.identity_page.filter(|page| !is_ram(*page) || page.0 % types::PAGE_SIZE != 0) {
-            return Err(invalid(format!("an identity page at {page}")));
-        }
-        let runs: usize = wire.maps.iter().map(|map| map.runs().len()).sum();
-        if wire.state.len() + runs * RUN_SIZE_MAX + OTHER_SIZE_MAX > protocol::MESSAGE_SIZE_MAX {
-            return Err(invalid("an image too large to send to a worker".to_owned()));
-        }
-        let [stall, rest, capture, scan, instant, copy] = wire.took_ns.map(Duration::from_nanos);
-        let (dirty_pages, copied_extents) = (wire.dirty_pages, wire.copied_extents);
-        let report = FreezeReport { stall, rest, capture, scan, instant, copy, dirty_pages, copied_extents };
-        let (disk, mounts) = self.worker.frozen_disk(wire.disk_mark)?.unzip();
-        state.volumes = mounts.unwrap_or_default();
-        if let Some(mount) = state.volumes.iter().find(|mount| mount.mode == Mode::Persistent) {
-            return Err(PoolError::VolumeCommit(mount.name.clone()));
-        }
-        Ok(Checked { state, maps: wire.maps, identity_page: wire.identity_page, disk, report })
-    }
-
-    /// Sets the worker's memory limit to the guest's allowance plus the worker's overhead plus `more_bytes`.
-    pub(super) fn limit_memory(&self, more_bytes: u64) -> Result<(), PoolError> {
-        let bytes = self.limit_bytes + overhead_bytes(self.class()) + more_bytes;
-        match &*self.worker.group.lock() {
-            None => Ok(()),
-            Some(group) => group.limit_memory(bytes).map_err(|error| PoolError::Step {
-                step: "limiting the worker's memory",
-                source: std::io::Error::other(error),
-            }),
-        }
     }
 
     /// Sends a command to the probe guest on a vCPU and waits for its reply.
@@ -399,6 +234,7 @@ impl Jailed {
     /// # Errors
     /// If the machine stops or the worker times out.
     pub fn set_running(&self, is_to_run: bool) -> Result<(), PoolError> {
+        self.is_stopped.store(!is_to_run, Ordering::Release);
         self.request_done(if is_to_run { &ToWorker::Resume } else { &ToWorker::Pause }, &[])
     }
 
@@ -431,7 +267,7 @@ impl Jailed {
         self.worker.wait_with_timeout(CONSOLE_TIMEOUT, &mut |mail| mail.console.take())
     }
 
-    /// Returns the image that backs the machine's memory. `None` for a booted machine that has never been frozen.
+    /// Returns the image that the machine was forked from, or its first image if it was booted. `None` until it has one.
     #[must_use]
     pub fn image(&self) -> Option<Arc<Image>> {
         match &*self.backing.lock() {
@@ -444,13 +280,6 @@ impl Jailed {
     #[must_use]
     pub fn faults(&self) -> u64 {
         self.worker.faults()
-    }
-}
-
-fn incomplete(error: CompleteError) -> PoolError {
-    match error {
-        CompleteError::Absent(source) => PoolError::Absent(source),
-        CompleteError::Io(source) => PoolError::Step { step: "completing the image", source },
     }
 }
 

@@ -29,7 +29,7 @@ pub(super) struct Mail {
     pub(super) console: Option<(Vec<u8>, u64)>,
     pub(super) touched: Option<Vec<WorkingSetRun>>,
     pub(super) flows: Option<Vec<Flow>>,
-    pub(super) paged_out: Option<Result<u64, Failure>>,
+    pub(super) pages: Option<Result<u64, Failure>>,
     #[cfg(feature = "testing")]
     pub(super) attempted: Option<i32>,
     awaits: Awaited,
@@ -38,6 +38,8 @@ pub(super) struct Mail {
     /// Why the pool has killed the worker.
     pub(super) kill_reason: Option<Ended>,
     pub(super) was_killed: bool,
+    /// Set while the worker must stay alive for its copier. The value says whether it is killed afterwards.
+    pub(super) postponed_kill: Option<bool>,
     /// Whether something outside the pool, such as the OOM killer, killed the worker before its machine ran.
     pub(super) never_ran: bool,
     /// The pool's final verdict on why the machine stopped. Set once the worker process has exited.
@@ -52,7 +54,7 @@ struct Awaited {
     console: bool,
     touched: bool,
     flows: bool,
-    paged_out: bool,
+    pages: bool,
     done: bool,
     #[cfg(feature = "testing")]
     attempted: bool,
@@ -75,7 +77,7 @@ impl Mail {
     /// Stores a message. Returns whether it was expected.
     pub(super) fn take(&mut self, message: FromWorker) -> bool {
         match message {
-            FromWorker::Built { took_ns } => self.built.replace(took_ns).is_none(),
+            FromWorker::Built { took_ns, .. } => self.built.replace(took_ns).is_none(),
             FromWorker::Running { received_ns, first_ns, map_ns, restore_ns } => {
                 let running = Running { received_ns, first_ns, map_ns, restore_ns };
                 self.running.replace(running).is_none() && self.machine.is_some()
@@ -121,9 +123,9 @@ impl Mail {
                 self.flows = is_due.then_some(flows);
                 is_due
             }
-            FromWorker::PagedOut(freed_pages) => {
-                let is_due = std::mem::take(&mut self.awaits.paged_out);
-                self.paged_out = is_due.then(|| freed_pages.map_err(bounded));
+            FromWorker::Pages(count) => {
+                let is_due = std::mem::take(&mut self.awaits.pages);
+                self.pages = is_due.then(|| count.map_err(bounded));
                 is_due
             }
             FromWorker::Ended { reason, detail, console } => {
@@ -174,9 +176,9 @@ impl Mail {
         (self.touched, self.awaits.touched) = (None, true);
     }
 
-    /// Marks the result of paging out as expected.
-    pub(super) fn await_paged_out(&mut self) {
-        (self.paged_out, self.awaits.paged_out) = (None, true);
+    /// Marks a number of pages as expected.
+    pub(super) fn await_pages(&mut self) {
+        (self.pages, self.awaits.pages) = (None, true);
     }
 
     /// Marks the acknowledgement of a request such as pause or resume as expected.
@@ -224,7 +226,8 @@ mod tests {
         // Each response is accepted only once.
         assert!(!mail.take(console()) && mail.console.is_none());
         assert!(!mail.take(answer()));
-        assert!(mail.take(FromWorker::Built { took_ns: 1 }) && !mail.take(FromWorker::Built { took_ns: 1 }));
+        let built = || FromWorker::Built { took_ns: 1, starts: Vec::new() };
+        assert!(mail.take(built()) && !mail.take(built()));
     }
 
     #[test]

@@ -13,15 +13,20 @@ mod code;
 mod driver;
 mod forecast;
 mod fork;
+mod freeze;
 mod keeper;
+mod last_image;
 mod machine;
 mod mail;
+mod placer;
+mod rebase;
 mod resources;
 mod seats;
 mod self_test;
 mod spawn;
 #[cfg(feature = "testing")]
 mod testing;
+mod tracker;
 mod worker;
 
 use std::collections::HashMap;
@@ -42,7 +47,7 @@ use crate::class::Class;
 use crate::disk::{self, Disk};
 use crate::host::Host;
 use crate::host_image::AwaitError;
-use crate::image::Image;
+use crate::image::{Image, Policy};
 use crate::jail::cgroup::{Groups, WorkerGroup};
 use crate::jail::{Jail, Mechanism, SEE_DOCTOR};
 use crate::machine::Ended;
@@ -85,6 +90,8 @@ pub struct Settings {
     pub disks: disk::Settings,
     /// Whether the Linux children of an image share decoded code on the software CPU.
     pub shares_code: bool,
+    /// The policy of freezes. What the host does not support is turned off.
+    pub policy: Policy,
 }
 
 impl Settings {
@@ -104,6 +111,7 @@ impl Settings {
             page_timeout: Duration::from_secs(30),
             disks: disk::Settings::default(),
             shares_code: true,
+            policy: Policy::default(),
         }
     }
 }
@@ -211,6 +219,8 @@ pub(crate) struct Inner {
     number: u32,
     pub(crate) host: Host,
     settings: Settings,
+    /// The policy of freezes, as far as the host supports it.
+    policy: Policy,
     groups: Option<Groups>,
     state: Mutex<State>,
     changed: Condvar,
@@ -286,10 +296,16 @@ impl Pool {
         let next_worker = AtomicU64::new(1);
         static NEXT_POOL: AtomicU32 = AtomicU32::new(0);
         let number = NEXT_POOL.fetch_add(1, Ordering::Relaxed);
+        let policy = Policy {
+            early_bytes: settings.policy.early_bytes.filter(|_| host.can_start_early()),
+            allows_loose_pages: settings.policy.allows_loose_pages && host.can_track_writes(),
+            ..settings.policy
+        };
         let inner = Arc::new(Inner {
             number,
             host,
             settings,
+            policy,
             groups,
             state: Mutex::new(state),
             changed: Condvar::new(),
@@ -459,7 +475,11 @@ impl Pool {
         self.inner.changed.notify_all();
         self.inner.crowded.notify_all();
         self.inner.code.stop();
-        workers.iter().for_each(|worker| worker.kill());
+        for worker in workers {
+            worker.kill();
+            // Nobody needs the image that a copier may still be writing.
+            worker.kill_process();
+        }
         let _all_gone = self.wait_for_workers(0, WORKER_TIMEOUT);
         // Closing the channel stops the zygote, and with it the thread that listens to the zygote.
         if let Some(channel) = self.inner.lock().zygote_channel.take() {

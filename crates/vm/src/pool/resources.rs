@@ -1,8 +1,8 @@
 //! The resources of a machine in a worker: measuring them, limiting rates, and paging memory out.
 
 use std::num::NonZeroU64;
-use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use procfs::ProcResult;
@@ -10,7 +10,9 @@ use procfs::process::Process;
 use rustix::fs::Advice;
 use types::{EXTENT_PAGES, EXTENT_SIZE, PAGE_SIZE, Reason};
 
-use super::machine::{Backing, Jailed};
+use super::last_image::Turn;
+use super::machine::Jailed;
+use super::rebase::release_some;
 use super::{Failure, PoolError};
 use crate::ended::Ended;
 use crate::worker::protocol::ToWorker;
@@ -77,17 +79,42 @@ impl Jailed {
         Ok(["RssAnon:", "VmSwap:", "VmPTE:"].into_iter().filter_map(kib).sum::<u64>() << 10)
     }
 
-    /// Returns [`Self::private_bytes`] and [`Self::cpu_time`]. A worker that has not run since the last call cannot have grown, so
-    /// an idle machine costs one system call.
+    /// Returns the memory that killing the machine would free, and [`Self::cpu_time`]. That memory is [`Self::private_bytes`], and
+    /// the layers of its earlier freezes that no image uses any more.
     ///
     /// # Errors
     /// If the machine has ended.
     pub fn measure(&self) -> std::io::Result<(u64, Duration)> {
-        let (mut last, cpu) = (self.measured.lock(), self.cpu_time()?);
+        let (private_bytes, cpu) = self.measure_worker()?;
+        Ok((private_bytes + self.last.sole_bytes(), cpu))
+    }
+
+    /// A worker that has not run since the last call cannot have grown, so an idle machine costs one system call.
+    fn measure_worker(&self) -> std::io::Result<(u64, Duration)> {
+        let mut last = self.measured.lock();
+        let cpu = self.cpu_time()?;
         match last.filter(|(_, then)| *then == cpu && self.ended().is_none()) {
             Some(unchanged) => Ok(unchanged),
             None => Ok(*last.insert((self.private_bytes()?, cpu))),
         }
+    }
+
+    /// Returns an upper estimate of the memory that the machine's next freeze adds: its private memory, what is paged out, and
+    /// what it has mapped from the disk cache.
+    #[must_use]
+    pub fn changed_bytes(&self) -> u64 {
+        let private_bytes = self.measure_worker().map_or(0, |(bytes, _)| bytes);
+        // A page that was written again after its page-out is in both places.
+        let other_bytes = self.paged_out_bytes() + self.mapped_bytes();
+        private_bytes + other_bytes.min(self.class().memory().bytes().saturating_sub(private_bytes))
+    }
+
+    /// Returns an estimate of all that the machine holds beyond the image that it was forked from, shared or not.
+    #[must_use]
+    pub fn written_bytes(&self) -> u64 {
+        let changed_bytes = self.changed_bytes();
+        let frozen_bytes = self.last.lock().frozen_bytes();
+        changed_bytes + frozen_bytes.min(self.class().memory().bytes().saturating_sub(changed_bytes))
     }
 
     /// Returns the CPU time that the worker has used. Cheap enough to poll.
@@ -133,49 +160,57 @@ impl Jailed {
     /// # Errors
     /// If the disk is full or fails, or the machine stops.
     pub fn page_out(&self, is_urgent: bool) -> Result<u64, PoolError> {
-        // A machine that waits for its disk looks idle, but cannot respond.
-        if self.worker.disk.get().is_some_and(|disk| disk.is_busy()) {
-            return Ok(0);
+        // The copier of a freeze reads the page file.
+        let Some(turn) = self.last.try_turn().filter(|_| self.image().is_some() && !self.is_disk_busy()) else { return Ok(0) };
+
+        let freed_bytes = self.page_out_private(&turn, is_urgent)?;
+        if freed_bytes > u64::from(PAGE_OUT_EXTENTS) * EXTENT_SIZE / 4 {
+            return Ok(freed_bytes);
         }
-        // The copier of a branch reads the page file.
-        let Some(_no_freeze) = self.backing.try_lock().filter(|backing| matches!(**backing, Backing::Image { .. })) else {
-            return Ok(0);
-        };
-        let (disks, failed) = (&self.inner.settings.disks, |source| PoolError::Step { step: "paging memory out", source });
+
+        // Released memory is freed with the last part of its layer.
+        let released_bytes = release_some(&turn)?;
+        if released_bytes > 0 {
+            self.page_out_private(&turn, is_urgent)?;
+        }
+        Ok(freed_bytes + released_bytes)
+    }
+
+    fn page_out_private(&self, turn: &Turn, is_urgent: bool) -> Result<u64, PoolError> {
+        let disks = &self.inner.settings.disks;
+        let failed = |source| PoolError::Step { step: "paging memory out", source };
         let space = rustix::fs::statvfs(&disks.directory).map_err(|error| failed(error.into()))?;
         if space.f_bavail.saturating_mul(space.f_frsize) < disks.reserve_bytes + u64::from(PAGE_OUT_EXTENTS) * EXTENT_SIZE {
             return Err(failed(std::io::ErrorKind::StorageFull.into()));
         }
+
+        let known = turn.lock().page_file.clone();
+        let file = known.map_or_else(|| tempfile::tempfile_in(&disks.directory).map(Arc::new), Ok).map_err(failed)?;
+        turn.lock().page_file = Some(Arc::clone(&file));
         let request = ToWorker::PageOut { extents_max: PAGE_OUT_EXTENTS, pages_min: if is_urgent { 2 } else { 8 } };
-        let _one_at_a_time = self.worker.lock_requests();
-        let file = match self.page_file.get() {
-            Some(file) => {
-                self.worker.mail().await_paged_out();
-                self.worker.send(&request, &[]).map(|()| file)?
-            }
-            None => {
-                let file = tempfile::tempfile_in(&disks.directory).map_err(failed)?;
-                let file = self.page_file.get_or_init(|| file);
-                self.worker.send(&ToWorker::ExpectPageFile, &[])?;
-                self.worker.mail().await_paged_out();
-                self.worker.send(&request, &[file.as_fd()]).map(|()| file)?
-            }
-        };
-        let freed_pages = self.worker.wait(|mail| mail.paged_out.take())?;
+        let freed_pages = self.worker.request_with_file(&request, &file);
+
+        // Even a failed request may have moved some extents.
         if let Err(error) = file.sync_data() {
             let detail = format!("memory that was paged out could not be written to the host's disk: {error}");
             self.worker.kill_with_reason(Ended { reason: Reason::RamUnavailable, detail });
             return Err(failed(error));
         }
         // Without this advice the pages would stay in the page cache until the host is short of memory.
-        rustix::fs::fadvise(file, 0, None, Advice::DontNeed).unwrap_or_default();
-        Ok(freed_pages.map_err(PoolError::Failed)?.min(u64::from(PAGE_OUT_EXTENTS) * EXTENT_PAGES) * PAGE_SIZE)
+        rustix::fs::fadvise(&file, 0, None, Advice::DontNeed).unwrap_or_default();
+        Ok(freed_pages?.min(u64::from(PAGE_OUT_EXTENTS) * EXTENT_PAGES) * PAGE_SIZE)
+    }
+
+    /// Whether the machine waits for its disk. It then looks idle, but cannot be paused.
+    pub(super) fn is_disk_busy(&self) -> bool {
+        self.worker.disk.get().is_some_and(|disk| disk.is_busy())
     }
 
     /// Returns the disk space of the machine's page file in bytes.
     #[must_use]
     pub fn paged_out_bytes(&self) -> u64 {
-        self.page_file.get().and_then(|file| file.metadata().ok()).map_or(0, |metadata| metadata.blocks() * 512)
+        let file = self.last.lock().page_file.clone();
+        file.and_then(|file| file.metadata().ok()).map_or(0, |metadata| metadata.blocks() * 512)
     }
 
     /// Returns the total of the disk reads that were mapped into the guest's memory instead of copied. The guest may have freed

@@ -175,10 +175,10 @@ pub(super) enum Outcome {
     NoShell,
 }
 
-/// Whether a worker can be prepared for an image: it must be fully resident, and its layers must fit in one message.
+/// Whether a worker can be prepared for an image: it must need no page faults served, and its layers must fit in one message.
 pub(super) fn can_be_prepared(image: &Image) -> bool {
     let layers: usize = image.regions().iter().map(|region| region.layers().len()).sum();
-    image.unsettled().is_none() && layers < DESCRIPTORS_MAX
+    image.is_plain() && layers < DESCRIPTORS_MAX
 }
 
 /// Prepares a shell for an image.

@@ -32,9 +32,29 @@ impl Jailed {
     /// # Errors
     /// If the worker exits or times out.
     pub fn attempt(&self, order: Order, descriptors: &[BorrowedFd<'_>]) -> Result<i32, PoolError> {
+        self.request_for_test(TestCommand::Attempt(order), descriptors)
+    }
+
+    /// Sends a test-only request. Returns the errno, or 0 on success.
+    ///
+    /// # Errors
+    /// If the worker exits or times out.
+    pub fn request_for_test(&self, command: TestCommand, descriptors: &[BorrowedFd<'_>]) -> Result<i32, PoolError> {
         self.worker.mail().await_attempted();
-        self.worker.send(&ToWorker::Test(TestCommand::Attempt(order)), descriptors)?;
+        self.worker.send(&ToWorker::Test(command), descriptors)?;
         self.worker.wait(|mail| mail.attempted.take())
+    }
+
+    /// Waits until the machine's last freeze is complete, and the machine is rebased.
+    pub fn wait_for_rebase(&self) {
+        drop(self.last.take_turn());
+    }
+
+    /// Waits until nothing works on the machine's memory in the background, without interrupting that work.
+    pub fn wait_for_background_work(&self) {
+        while self.last.try_turn().is_none() {
+            std::thread::sleep(std::time::Duration::from_millis(1));
+        }
     }
 
     /// Makes the worker read a byte of its first layer while bypassing its userfaultfd, through a new mapping or a forked
@@ -45,9 +65,7 @@ impl Jailed {
     pub fn read_hole(&self, at: u64, is_forked: bool) -> Result<i32, PoolError> {
         let image = self.image().expect("a child");
         let layer = image.regions()[0].layers()[0].read_only().expect("a descriptor to read");
-        self.worker.mail().await_attempted();
-        self.worker.send(&ToWorker::Test(TestCommand::ReadHole { at, is_forked }), &[layer.as_fd()])?;
-        self.worker.wait(|mail| mail.attempted.take())
+        self.request_for_test(TestCommand::ReadHole { at, is_forked }, &[layer.as_fd()])
     }
 
     /// Closes the node's descriptor of the worker's userfaultfd while the worker still runs, to simulate a premature release.

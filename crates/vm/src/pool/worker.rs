@@ -8,17 +8,18 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal};
 use types::{Guard, HostAddress, MachineId, Reason};
 
 use super::mail::Mail;
+use super::tracker::Tracker;
 use super::{PoolError, WORKER_TIMEOUT};
 use crate::class::Class;
 use crate::disk::server::Attachment;
 use crate::disk::{Cache, Disk, Volume};
 use crate::host_image::{HostImage, Keeper, Watched};
 use crate::image::Image;
-use crate::jail::apply::THREADS_MAX;
+use crate::jail::apply::{THREADS_MAX, allow_fork};
 use crate::jail::cgroup::{CgroupError, WorkerGroup};
 use crate::machine::Ended;
 use crate::sys::uffd::Watch;
@@ -45,8 +46,24 @@ pub(super) struct Worker {
     mail: Mutex<Mail>,
     changed: Condvar,
     watching: Mutex<Watching>,
+    tracker: Mutex<Option<Arc<Tracker>>>,
+    /// Held while descriptors are sent, since their order decides their numbers in the worker.
+    descriptor_order: Mutex<()>,
     /// Whether the worker is permanently unable to fork, in which case it cannot use a copier process to branch.
     is_fork_forbidden: AtomicBool,
+}
+
+/// Keeps a worker's process alive: see [`Worker::postpone_kill`].
+#[derive(Debug)]
+pub(super) struct Reprieve(Arc<Worker>);
+
+impl Drop for Reprieve {
+    fn drop(&mut self) {
+        let is_due = self.0.mail().postponed_kill.take();
+        if is_due == Some(true) {
+            self.0.kill_process();
+        }
+    }
 }
 
 /// Whether page faults on the machine's absent memory are reported to the node.
@@ -75,6 +92,8 @@ impl Worker {
             mail,
             changed: Condvar::new(),
             watching: Mutex::default(),
+            tracker: Mutex::default(),
+            descriptor_order: Mutex::default(),
             is_fork_forbidden: AtomicBool::new(false),
         }
     }
@@ -173,7 +192,39 @@ impl Worker {
     }
 
     pub(super) fn send(&self, request: &ToWorker, descriptors: &[BorrowedFd<'_>]) -> Result<(), PoolError> {
-        self.sent(self.channel.send(request, descriptors))
+        let order = (!descriptors.is_empty()).then(|| self.descriptor_order.lock());
+        let sent = self.channel.send(request, descriptors);
+        drop(order);
+        self.sent(sent)
+    }
+
+    /// Sends a request whose response is a number of pages, and waits for that. The caller must have the machine's turn.
+    pub(super) fn request_count(&self, request: &ToWorker) -> Result<u64, PoolError> {
+        self.mail().await_pages();
+        self.send(request, &[])?;
+        self.wait(|mail| mail.pages.take())?.map_err(PoolError::Failed)
+    }
+
+    /// Like [`Worker::request_count`], with a file that the worker may map over its guest's memory. The worker can map that file
+    /// in any later state too, so it must not be a layer that is still being written or fetched.
+    pub(super) fn request_with_file(&self, request: &ToWorker, file: &File) -> Result<u64, PoolError> {
+        self.mail().await_pages();
+        let order = self.descriptor_order.lock();
+        let sent = self.channel.send(&ToWorker::ExpectFile, &[]).and_then(|()| self.channel.send(request, &[file.as_fd()]));
+        drop(order);
+
+        self.sent(sent)?;
+        self.wait(|mail| mail.pages.take())?.map_err(PoolError::Failed)
+    }
+
+    /// Returns the userfaultfd of the worker's shell, if it has one.
+    pub(super) fn tracker(&self) -> Option<Arc<Tracker>> {
+        self.tracker.lock().clone()
+    }
+
+    /// Closes the userfaultfd of a worker that has exited.
+    pub(super) fn close_tracker(&self) {
+        self.tracker.lock().take();
     }
 
     /// Converts the result of sending a message to the worker. If the worker has exited, the error says why it exited.
@@ -187,7 +238,22 @@ impl Worker {
     /// Kills the worker because a caller asked for that. `Mail::ended` is set once the process has exited.
     pub(super) fn kill(&self) {
         self.mail().was_killed = true;
-        self.kill_process();
+        self.kill_when_possible();
+    }
+
+    /// Until the result is dropped, a requested kill or the guest's own exit only pauses the guest.
+    pub(super) fn postpone_kill(self: &Arc<Self>) -> Reprieve {
+        self.mail().postponed_kill = Some(false);
+        Reprieve(Arc::clone(self))
+    }
+
+    fn kill_when_possible(&self) {
+        let was_due = self.mail().postponed_kill.as_mut().map(|is_due| std::mem::replace(is_due, true));
+        match was_due {
+            Some(true) => {}
+            Some(false) if self.channel.try_send(&ToWorker::Halt).is_ok() => {}
+            _ => self.kill_process(),
+        }
     }
 
     /// Kills the worker because it misbehaved or timed out.
@@ -244,19 +310,21 @@ impl Worker {
         true
     }
 
-    /// Forbids or allows forking by the worker. Returns whether its cgroup enforces that; without a cgroup the worker must
-    /// enforce it itself, permanently.
-    pub(super) fn lock_processes(&self, is_locked: bool) -> Result<bool, CgroupError> {
+    /// Forbids forking by the worker. Returns whether its cgroup enforces that; otherwise the worker must lower its own limit.
+    pub(super) fn lock_processes(&self) -> Result<bool, CgroupError> {
         if !Guard::NoProcesses.stands() {
             return Ok(true);
         }
-        match &*self.group.lock() {
-            Some(group) => group.limit_processes(if is_locked { 0 } else { THREADS_MAX }).map(|()| true),
-            None => {
-                self.is_fork_forbidden.store(true, Ordering::Release);
-                Ok(false)
-            }
+        self.group.lock().as_ref().map_or(Ok(false), |group| group.limit_processes(0).map(|()| true))
+    }
+
+    /// Reverts [`Worker::lock_processes`], and returns whether that succeeded.
+    fn unlock_processes(&self) -> bool {
+        if let Some(group) = &*self.group.lock() {
+            return group.limit_processes(THREADS_MAX).is_ok();
         }
+        let pid = self.mail().pid.and_then(Pid::from_raw);
+        pid.is_some_and(|pid| allow_fork(pid).is_ok())
     }
 
     /// Whether the worker is allowed to fork a copier process for a branch.
@@ -281,9 +349,9 @@ impl Worker {
             Watching::Yes(watched) if watched.host_image().is_settled() => Arc::clone(watched),
             _ => return false,
         };
-        // All of the worker's memory is now resident, so allow it to fork again. If its cgroup limit cannot be changed, the
+        // All of the worker's memory is now resident, so allow it to fork again. If its limit cannot be changed, the
         // worker keeps branching without a copier process.
-        if self.lock_processes(false).is_err() {
+        if !self.unlock_processes() {
             self.is_fork_forbidden.store(true, Ordering::Release);
         }
         *watching = Watching::Was(watched.faults());
@@ -318,6 +386,12 @@ impl Worker {
             }
             return;
         }
+        if let FromWorker::Built { starts, .. } = &message
+            && self.mail().built.is_none()
+        {
+            let watch = descriptors.into_iter().next().map(Watch::over);
+            *self.tracker.lock() = watch.and_then(|watch| Tracker::new(watch, self.class, starts)).map(Arc::new);
+        }
         let is_end = matches!(message, FromWorker::Ended { .. });
         let mut is_due = true;
         self.deliver(|mail| is_due = mail.take(message));
@@ -325,7 +399,7 @@ impl Worker {
             self.kill_as_crashed("the worker sent an unexpected message".to_owned());
         } else if is_end {
             // The machine has stopped, so free the process's memory.
-            self.kill_process();
+            self.kill_when_possible();
         }
     }
 

@@ -132,7 +132,7 @@ pub(crate) fn copied(host: &KvmHost<'_>, count: u32) -> io::Result<Duration> {
     let saved = Saved::of(host, &shell)?;
     shell.map(&memfd, bytes)?;
     let watch = Factory::device()?.watch()?;
-    watch.register(&shell.slot, &touched)?;
+    watch.register(&shell.slot, &touched, super::uffd::Mode::Holes)?;
     saved.restore(&shell)?;
     expect_port(&mut shell.vcpu)?;
     let BareShell { vcpu, slot, .. } = &mut shell;
@@ -157,7 +157,7 @@ pub(crate) fn fault(host: &KvmHost<'_>, count: u32) -> io::Result<BareFault> {
     let saved = Saved::of(host, &shell)?;
     shell.map(&memfd, bytes)?;
     let watch = device.watch()?;
-    watch.register(&shell.slot, &touched)?;
+    watch.register(&shell.slot, &touched, super::uffd::Mode::Holes)?;
     saved.restore(&shell)?;
     expect_port(&mut shell.vcpu)?;
     let start = shell.slot.start().0;

@@ -9,7 +9,6 @@ pub(crate) mod attempts;
 #[cfg(feature = "bare")]
 pub(crate) mod bare;
 pub(crate) mod copier;
-pub(crate) mod file_map;
 pub(crate) mod guest_memory;
 pub(crate) mod kick;
 pub(crate) mod kvm;

@@ -9,12 +9,15 @@ use std::os::unix::fs::FileExt;
 
 use types::{HostAddress, PAGE_SIZE};
 
+const PAGE_IS_WRITTEN: u64 = 1 << 1;
 const PAGE_IS_FILE: u64 = 1 << 2;
 const PAGE_IS_PRESENT: u64 = 1 << 3;
 const PAGE_IS_SWAPPED: u64 = 1 << 4;
 const PAGE_IS_PFNZERO: u64 = 1 << 5;
 /// The ioctl number, which Linux defines as `_IOWR('f', 16, struct pm_scan_arg)`.
 pub(crate) const PAGEMAP_SCAN: libc::c_ulong = 0xc060_6610;
+/// The flag that write-protects the pages that a scan finds.
+const WP_MATCHING: u64 = 1 << 0;
 const REGIONS_PER_CALL: usize = 512;
 
 /// Descriptor number of a worker's pagemap. It is fixed, so that the seccomp filter can allow `pread64` for this file only.
@@ -51,22 +54,48 @@ struct PageRegion {
     categories: u64,
 }
 
-/// Calls `each` with every range of written pages in the `bytes` bytes at `start`, in ascending order and numbered from
-/// `start`. A written page is PRESENT or SWAPPED, and neither FILE nor the shared zero page. The time depends on what is
+/// Selects pages that are PRESENT or SWAPPED.
+#[derive(Clone, Copy)]
+struct Query {
+    /// The categories that a page must have.
+    with: u64,
+    /// The categories that a page must not have.
+    without: u64,
+    flags: u64,
+}
+
+const TOUCHED: Query = Query { with: 0, without: PAGE_IS_PFNZERO, flags: 0 };
+const PRIVATE: Query = Query { without: PAGE_IS_FILE | PAGE_IS_PFNZERO, ..TOUCHED };
+const WRITTEN: Query = Query { with: PAGE_IS_WRITTEN, ..PRIVATE };
+
+/// Calls `each` with every range of private pages in the `bytes` bytes at `start`, in ascending order and numbered from
+/// `start`. A private page is PRESENT or SWAPPED, and neither FILE nor the shared zero page. The time depends on what is
 /// mapped, not on `bytes`. `pagemap` must belong to the process that owns the addresses.
 ///
-/// Without `PAGEMAP_SCAN`, the time grows with `bytes`, and the zero page counts as written.
+/// Without `PAGEMAP_SCAN`, the time grows with `bytes`, and the zero page counts as private.
 pub(crate) fn scan_private(pagemap: &File, start: HostAddress, bytes: u64, each: impl FnMut(Range<u64>)) -> io::Result<()> {
-    scan(pagemap, start, bytes, PAGE_IS_FILE | PAGE_IS_PFNZERO, each)
+    scan(pagemap, start, bytes, PRIVATE, each)
+}
+
+/// Like [`scan_private`], without the pages that are still write-protected by [`protect_written`].
+pub(crate) fn scan_written(pagemap: &File, start: HostAddress, bytes: u64, each: impl FnMut(Range<u64>)) -> io::Result<()> {
+    scan(pagemap, start, bytes, WRITTEN, each)
+}
+
+/// Write-protects the pages that [`scan_written`] finds, where a userfaultfd tracks writes. The kernel itself removes the
+/// protection at the next write. Other pages are left alone, since protecting an unmapped page leaves a marker that looks like a
+/// swapped page.
+pub(crate) fn protect_written(pagemap: &File, start: HostAddress, bytes: u64) -> io::Result<()> {
+    scan(pagemap, start, bytes, Query { flags: WP_MATCHING, ..WRITTEN }, drop)
 }
 
 /// Like [`scan_private`], for every page that the machine has read or written, or that the kernel mapped by fault-around.
 pub(crate) fn scan_touched(pagemap: &File, start: HostAddress, bytes: u64, each: impl FnMut(Range<u64>)) -> io::Result<()> {
-    scan(pagemap, start, bytes, PAGE_IS_PFNZERO, each)
+    scan(pagemap, start, bytes, TOUCHED, each)
 }
 
-/// Scans for pages that are PRESENT or SWAPPED and in none of the categories `without`.
-fn scan(pagemap: &File, start: HostAddress, bytes: u64, without: u64, mut each: impl FnMut(Range<u64>)) -> io::Result<()> {
+fn scan(pagemap: &File, start: HostAddress, bytes: u64, query: Query, mut each: impl FnMut(Range<u64>)) -> io::Result<()> {
+    let Query { with, without, flags } = query;
     let start = start.0 as u64;
     let end = start + bytes;
     let mut regions = [PageRegion::default(); REGIONS_PER_CALL];
@@ -74,7 +103,7 @@ fn scan(pagemap: &File, start: HostAddress, bytes: u64, without: u64, mut each: 
     while from < end {
         let mut arg = ScanArg {
             size: size_of::<ScanArg>() as u64,
-            flags: 0,
+            flags,
             start: from,
             end,
             walk_end: 0,
@@ -82,7 +111,7 @@ fn scan(pagemap: &File, start: HostAddress, bytes: u64, without: u64, mut each: 
             vec_len: REGIONS_PER_CALL as u64,
             max_pages: 0,
             category_inverted: without,
-            category_mask: without,
+            category_mask: with | without,
             category_anyof_mask: PAGE_IS_PRESENT | PAGE_IS_SWAPPED,
             return_mask: PAGE_IS_PRESENT,
         };
@@ -160,13 +189,13 @@ mod tests {
 
         let pagemap = File::open("/proc/self/pagemap").unwrap();
         let first = slot.start().0 as u64 / PAGE_SIZE;
-        for (without, expected) in [(PAGE_IS_FILE, &written[..]), (PAGE_IS_PFNZERO, &touched[..])] {
+        for (query, expected) in [(PRIVATE, &written[..]), (WRITTEN, &written[..]), (TOUCHED, &touched[..])] {
             let mut scanned = Vec::new();
-            scan(&pagemap, slot.start(), BYTES, without, |pages| scanned.push(pages)).unwrap();
+            scan(&pagemap, slot.start(), BYTES, query, |pages| scanned.push(pages)).unwrap();
             assert_eq!(scanned, expected);
 
             let mut read = Vec::new();
-            read_entries(&pagemap, first..first + PAGES, without, |pages| read.push(pages)).unwrap();
+            read_entries(&pagemap, first..first + PAGES, query.without, |pages| read.push(pages)).unwrap();
             assert_eq!(read, expected);
         }
     }

@@ -141,7 +141,8 @@ impl Slot {
         let flags = MapFlags::PRIVATE | MapFlags::NORESERVE | MapFlags::FIXED;
         // SAFETY: the slot owns this address range, and no Rust reference points into it.
         unsafe { rustix::mm::mmap(at as *mut _, len, ProtFlags::READ | ProtFlags::WRITE, flags, file, offset) }?;
-        self.advise(at..at + len, Advice::LinuxDontFork)
+        self.advise(at..at + len, Advice::LinuxDontFork)?;
+        self.advise(at..at + len, Advice::LinuxNoHugepage)
     }
 
     /// Lets forked processes inherit the `len` bytes at `from`.

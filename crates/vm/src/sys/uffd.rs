@@ -16,7 +16,7 @@ use rustix::mm::{MapFlags, ProtFlags};
 use types::HostAddress;
 use userfaultfd::{Event, EventBuffer, Uffd};
 
-use super::slot::Slot;
+use super::slot::{Content, Piece, Slot};
 use crate::memfd;
 
 /// The ioctl that creates a userfaultfd: `USERFAULTFD_IOC_NEW`, or `_IO(0xAA, 0)`.
@@ -27,6 +27,17 @@ const API: libc::c_ulong = 0xC018_AA3F;
 pub(crate) const POISON: libc::c_ulong = 0xC020_AA08;
 /// The ioctl that maps the zero page over absent pages: `UFFDIO_ZEROPAGE`, or `_IOWR(0xAA, 0x04, struct uffdio_zeropage)`.
 const ZEROPAGE: libc::c_ulong = 0xC020_AA04;
+/// The ioctl that maps pages that are in the file already: `UFFDIO_CONTINUE`, or `_IOWR(0xAA, 0x07, struct uffdio_continue)`.
+const CONTINUE: libc::c_ulong = 0xC020_AA07;
+/// The ioctl that registers a range: `UFFDIO_REGISTER`, or `_IOWR(0xAA, 0x00, struct uffdio_register)`.
+const REGISTER: libc::c_ulong = 0xC020_AA00;
+/// The ioctl that copies pages: `UFFDIO_COPY`, or `_IOWR(0xAA, 0x03, struct uffdio_copy)`.
+const COPY: libc::c_ulong = 0xC028_AA03;
+/// The modes `DONTWAKE` of [`COPY`] and [`CONTINUE`], and `WP` of the former.
+const DONT_WAKE: u64 = 1;
+const PROTECTED: u64 = 2;
+/// `UFFD_FEATURE_WP_ASYNC`, from Linux 6.7 on: the kernel itself resolves a write to a protected page.
+const WP_ASYNC: u64 = 1 << 15;
 /// Maximum number of retries of an ioctl that fails with `EAGAIN`.
 const ATTEMPTS: u32 = 1000;
 const PAGE_LEN: usize = 4096;
@@ -43,14 +54,37 @@ struct ApiArg {
     ioctls: u64,
 }
 
-/// Argument of the `UFFDIO_POISON` ioctl: the kernel's `struct uffdio_poison`. That of `UFFDIO_ZEROPAGE` has
-/// the same layout.
+/// Argument of the `UFFDIO_POISON` ioctl: the kernel's `struct uffdio_poison`. Those of `UFFDIO_ZEROPAGE`,
+/// `UFFDIO_CONTINUE` and `UFFDIO_REGISTER` have the same layout.
 #[repr(C)]
-struct PoisonArg {
+struct RangeArg {
     start: u64,
     len: u64,
     mode: u64,
     updated: i64,
+}
+
+/// Argument of the `UFFDIO_COPY` ioctl: the kernel's `struct uffdio_copy`.
+#[repr(C)]
+struct CopyArg {
+    to: u64,
+    from: u64,
+    len: u64,
+    mode: u64,
+    copied: i64,
+}
+
+/// The accesses that a range is registered for, as the kernel's `UFFDIO_REGISTER_MODE_*` flags.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Mode {
+    /// Reports accesses to holes in the file (`MISSING`).
+    Holes = 1,
+    /// Reports nothing, but lets pages be write-protected (`WP`).
+    Writes = 2,
+    /// Reports accesses to all pages that are not mapped (`MISSING` and `MINOR`).
+    Unmapped = 1 | 4,
+    /// Like [`Mode::Unmapped`] in a file without holes, together with [`Mode::Writes`] (`MINOR` and `WP`).
+    UnmappedAndWrites = 4 | 2,
 }
 
 /// A way to create userfaultfds.
@@ -90,6 +124,21 @@ impl Factory {
         }
     }
 
+    /// Whether this factory's [trackers](Factory::tracker) can register a memfd in this mode, and map its pages.
+    pub(crate) fn supports(&self, mode: Mode) -> bool {
+        let attempt = || {
+            let file = memfd::create("farfork-userfaultfd-test", types::PAGE_SIZE)?;
+            memfd::fill_holes(&file, 0..types::PAGE_SIZE)?;
+            let mut slot = Slot::reserve(types::PAGE_SIZE)?;
+            slot.map([Piece { bytes: 0..types::PAGE_SIZE, content: Content::Private(file.as_fd()) }])?;
+
+            let watch = self.with_features(if matches!(mode, Mode::Unmapped) { 0 } else { WP_ASYNC })?;
+            watch.register(&slot, &(0..types::PAGE_SIZE), mode)?;
+            watch.map_shared(slot.start(), PAGE_LEN)
+        };
+        attempt().is_ok()
+    }
+
     /// Returns the device's descriptor, which a jailed process cannot open itself.
     pub(crate) fn descriptor(&self) -> Option<BorrowedFd<'_>> {
         match self {
@@ -100,6 +149,15 @@ impl Factory {
 
     /// Creates a userfaultfd for this process's memory.
     pub(crate) fn watch(&self) -> io::Result<Watch> {
+        self.with_features(0)
+    }
+
+    /// Like [`Factory::watch`], for a userfaultfd that can also track writes if the kernel supports that.
+    pub(crate) fn tracker(&self) -> io::Result<Watch> {
+        self.with_features(WP_ASYNC).or_else(|_| self.watch())
+    }
+
+    fn with_features(&self, features: u64) -> io::Result<Watch> {
         let fd = match self {
             // SAFETY: the ioctl takes flags and no address.
             Self::Device(device) => unsafe { libc::ioctl(device.as_raw_fd(), IOC_NEW, libc::O_CLOEXEC | libc::O_NONBLOCK) },
@@ -111,7 +169,7 @@ impl Factory {
         }
         // SAFETY: the kernel has just returned this descriptor, and nothing else owns it.
         let watch = Watch::over(unsafe { OwnedFd::from_raw_fd(fd) });
-        let mut arg = ApiArg { api: 0xAA, features: 0, ioctls: 0 };
+        let mut arg = ApiArg { api: 0xAA, features, ioctls: 0 };
         // SAFETY: the kernel reads and writes `arg`, which lives here.
         let answered = unsafe { libc::ioctl(watch.0.as_raw_fd(), API, &raw mut arg) };
         if answered < 0 { Err(io::Error::last_os_error()) } else { Ok(watch) }
@@ -131,11 +189,48 @@ impl Watch {
         Self(unsafe { Uffd::from_raw_fd(raw) })
     }
 
-    /// Registers a byte range of a slot, so that accesses to its absent pages are reported.
-    pub(crate) fn register(&self, slot: &Slot, bytes: &Range<u64>) -> io::Result<()> {
-        let (at, len) = (slot.start().0 + usize_of(bytes.start), usize_of(bytes.end - bytes.start));
-        assert!(slot.is_mapped() && slot.contains(HostAddress(at), len), "only what the slot owns is watched");
-        self.0.register(at as *mut _, len).map(drop).map_err(io_error)
+    /// Registers a byte range of a slot.
+    pub(crate) fn register(&self, slot: &Slot, bytes: &Range<u64>, mode: Mode) -> io::Result<()> {
+        let at = HostAddress(slot.start().0 + usize_of(bytes.start));
+        let len = usize_of(bytes.end - bytes.start);
+        assert!(slot.is_mapped() && slot.contains(at, len), "only what the slot owns is watched");
+        self.register_at(at, len, mode)
+    }
+
+    /// Registers guest memory of the process that has created this userfaultfd.
+    pub(crate) fn register_at(&self, at: HostAddress, len: usize, mode: Mode) -> io::Result<()> {
+        let mut arg = RangeArg { start: at.0 as u64, len: len as u64, mode: mode as u64, updated: 0 };
+        // SAFETY: the kernel reads and writes `arg`, which lives here. Registering changes no memory.
+        let registered = unsafe { libc::ioctl(self.0.as_raw_fd(), REGISTER, &raw mut arg) };
+        if registered < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    }
+
+    /// Reverts [`Watch::register`]. Threads that wait in the range must still be woken.
+    pub(crate) fn unregister(&self, at: HostAddress, len: usize) -> io::Result<()> {
+        self.0.unregister(at.0 as *mut _, len).map_err(io_error)
+    }
+
+    /// Maps the file's pages in this range, without waking anyone. Pages that are mapped or not registered are skipped.
+    pub(crate) fn map_shared(&self, at: HostAddress, len: usize) -> io::Result<()> {
+        self.resolve_absent(CONTINUE, at, len).map(drop)
+    }
+
+    /// Gives another process a private, write-protected page, without waking anyone. Returns `false` if there is a page already,
+    /// the address is not registered, or the process has exited.
+    pub(crate) fn place_protected(&self, at: HostAddress, page: &[u8; PAGE_LEN]) -> io::Result<bool> {
+        let mode = DONT_WAKE | PROTECTED;
+        let mut arg = CopyArg { to: at.0 as u64, from: page.as_ptr() as u64, len: PAGE_LEN as u64, mode, copied: 0 };
+        // SAFETY: the kernel reads `page` and reads and writes `arg`; what it changes is the memory of another process.
+        if unsafe { libc::ioctl(self.0.as_raw_fd(), COPY, &raw mut arg) } == 0 {
+            return Ok(true);
+        }
+
+        let error = io::Error::last_os_error();
+        match error.raw_os_error() {
+            // After EAGAIN, the thread faults again when it is woken.
+            Some(libc::EEXIST | libc::ENOENT | libc::ESRCH | libc::EAGAIN) => Ok(false),
+            _ => Err(error),
+        }
     }
 
     /// Calls `each` with the address of every page fault that has not been read yet, at most one buffer full. Returns how many
@@ -179,14 +274,15 @@ impl Watch {
         }
     }
 
-    /// Applies `request`, which is [`POISON`] or [`ZEROPAGE`], to each absent page in this range.
+    /// Applies `request`, which is [`POISON`], [`ZEROPAGE`] or [`CONTINUE`], to each absent page in this range.
     fn resolve_absent(&self, request: libc::c_ulong, at: HostAddress, len: usize) -> io::Result<bool> {
         let (mut start, end) = (at.0, at.0 + len);
         let mut len = end - start;
         let mut attempts = 0;
+        let mode = if request == CONTINUE { DONT_WAKE } else { 0 };
         while start < end {
             len = len.min(end - start);
-            let mut arg = PoisonArg { start: start as u64, len: len as u64, mode: 0, updated: 0 };
+            let mut arg = RangeArg { start: start as u64, len: len as u64, mode, updated: 0 };
             // SAFETY: the kernel reads and writes `arg`, which lives here; what it changes is the memory of another process.
             let refused = unsafe { libc::ioctl(self.0.as_raw_fd(), request, &raw mut arg) };
             let error = io::Error::last_os_error();
@@ -330,7 +426,6 @@ fn usize_of(bytes: u64) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sys::slot::{Content, Piece};
     use std::os::unix::fs::FileExt;
 
     const LEN: u64 = 2 << 20;
@@ -345,7 +440,7 @@ mod tests {
         let mut slot = Slot::reserve(LEN).unwrap();
         slot.map([Piece { bytes: 0..LEN, content: Content::Private(file.as_fd()) }]).unwrap();
         let watch = factory.watch().unwrap();
-        watch.register(&slot, &(0..LEN)).unwrap();
+        watch.register(&slot, &(0..LEN), Mode::Holes).unwrap();
         let at = slot.start().0 + 3 * 4096;
         let reader = std::thread::spawn(move || {
             // SAFETY: `slot` keeps the address mapped until this thread has been joined.
@@ -395,7 +490,7 @@ mod tests {
         let mut slot = Slot::reserve(LEN).unwrap();
         slot.map([Piece { bytes: 0..LEN, content: Content::Private(file.as_fd()) }]).unwrap();
         let watch = factory.watch().unwrap();
-        watch.register(&slot, &(0..LEN)).unwrap();
+        watch.register(&slot, &(0..LEN), Mode::Holes).unwrap();
         // Like a read from the disk cache, this splits the first extent.
         slot.map_file_over(0x3000..0x5000, memfd::create("cache", LEN).unwrap().as_fd(), 0).unwrap();
         file.write_all_at(&[5; 4096], 4096).unwrap();
@@ -428,7 +523,7 @@ mod tests {
         let mut slot = Slot::reserve(LEN).unwrap();
         slot.map([Piece { bytes: 0..LEN, content: Content::Private(file.as_fd()) }]).unwrap();
         let watch = factory.watch().unwrap();
-        watch.register(&slot, &(0..LEN)).unwrap();
+        watch.register(&slot, &(0..LEN), Mode::Holes).unwrap();
         let at = slot.start().0;
         // SAFETY: `slot` keeps the address mapped until this thread has been joined.
         let reader = std::thread::spawn(move || unsafe { (at as *const u8).read_volatile() });

@@ -17,11 +17,11 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::time::Instant;
 
-use types::{RegionKind, Source};
+use types::{ExtentIndex, RegionKind, Source};
 
 use super::channel::{self, Received};
 use super::control::{self, Control, Until};
-use super::protocol::{self, Failure, FromWorker, ToWorker, WireClass, WireImage};
+use super::protocol::{self, Failure, FromWorker, LazyRange, ToWorker, WireClass, WireImage};
 use super::{REPORT, Shared, code, fail_and_exit, failure, monotonic_ns};
 use crate::class::{Class, Devices};
 use crate::cpu::ImageCpu;
@@ -40,6 +40,7 @@ use crate::state::{self, MSR_IA32_TSC, MachineState, RestorePhase};
 use crate::sys::guest_memory::DISK_CACHE_FD;
 use crate::sys::process::exit;
 use crate::sys::slot::Slot;
+use crate::sys::uffd::Mode;
 
 const STACK_SIZE: usize = 256 << 10;
 
@@ -78,6 +79,7 @@ struct ForkSpec {
     received_ns: u64,
     /// Set if the image is only partially resident.
     watched: Option<Watching>,
+    lazy: Vec<LazyRange>,
 }
 
 struct Watching {
@@ -121,10 +123,10 @@ impl Builder {
             self.rehearse_fork(shell.class(), state);
         }
         let took_ns = u64::try_from(started.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        if self.shared.channel.send(&FromWorker::Built { took_ns }, &[]).is_err() {
-            exit(0);
-        }
+        self.report_built(&shell, took_ns);
+
         let mut layers = Vec::new();
+        let mut lazy = Vec::new();
         loop {
             let received_ns;
             let Received { message, mut descriptors } = {
@@ -137,6 +139,7 @@ impl Builder {
             }
             match message {
                 ToWorker::Layers => {}
+                ToWorker::Lazy(ranges) => lazy = ranges,
                 ToWorker::SharedCode => self.check("mapping shared code", code::use_shared(&shell, descriptors)),
                 ToWorker::BlockLog => self.check("mapping the block log", code::use_log(&shell, descriptors)),
                 ToWorker::DiskCache => {
@@ -154,13 +157,13 @@ impl Builder {
                     exit(0);
                 }
                 ToWorker::Fork { id, image } => {
-                    let spec = ForkSpec { id, image, layers, received_ns, watched: None };
+                    let spec = ForkSpec { id, image, layers, received_ns, watched: None, lazy };
                     return self.fork((shell, fresh), spec);
                 }
                 ToWorker::Prepare { image, first } => return self.prepare((shell, fresh), (&image, &first), layers),
                 ToWorker::ForkWatched { id, image, arriving, is_alone, keeps_watch } => {
                     let watched = Some(Watching { arriving, is_alone, keeps_watch });
-                    let spec = ForkSpec { id, image, layers, received_ns, watched };
+                    let spec = ForkSpec { id, image, layers, received_ns, watched, lazy };
                     return self.fork((shell, fresh), spec);
                 }
                 ToWorker::BootProbe { id } => {
@@ -177,6 +180,17 @@ impl Builder {
                 }
                 other => self.fail_on_unexpected(&other),
             }
+        }
+    }
+
+    /// Tells the node that the shell is ready. Its userfaultfd goes along, since the node can trust it only before a guest runs.
+    fn report_built(&self, shell: &Shell, took_ns: u64) {
+        let tracker = self.host.faults().and_then(|faults| faults.tracker().ok());
+        let tracker = tracker.map(|tracker| self.shared.tracker.get_or_init(|| tracker).as_fd());
+
+        let built = FromWorker::Built { took_ns, starts: shell.region_starts() };
+        if self.shared.channel.send(&built, tracker.as_slice()).is_err() {
+            exit(0);
         }
     }
 
@@ -287,8 +301,8 @@ impl Builder {
     }
 
     fn fork(mut self, (shell, fresh): (Shell, Option<MachineState>), spec: ForkSpec) {
-        let ForkSpec { id, image, layers, received_ns, watched } = spec;
-        let is_watched = watched.is_some();
+        let ForkSpec { id, image, layers, received_ns, watched, lazy } = spec;
+        let is_watched = watched.is_some() || !lazy.is_empty();
         if !is_watched {
             // Wake the vCPU's thread while the image is being mapped, unless mapping may have to wait for another host.
             shell.frame.monitor.announce_task();
@@ -297,9 +311,9 @@ impl Builder {
             Ok(image) => Arc::new(image),
             Err(failed) => fail_and_exit(&self.shared, &failed),
         };
-        let watch = |slots: &[(RegionKind, Slot)]| match &watched {
-            None => Ok(()),
-            Some(watching) => self.watch(&image, watching, slots).map_err(|source| ForkError::Watch { source }),
+        let watch = |slots: &[(RegionKind, Slot)]| {
+            let watched = watched.as_ref().map_or(Ok(()), |watching| self.watch(&image, watching, slots));
+            watched.and_then(|()| self.register_lazy(&lazy, slots)).map_err(|source| ForkError::Watch { source })
         };
         let machine = match shell.map(&image, id, watch) {
             Ok(machine) => machine,
@@ -338,7 +352,7 @@ impl Builder {
             for run in region.map().data_runs() {
                 let is_arriving = |layer: types::LayerIndex| watching.arriving.contains(&(number, layer.0));
                 if matches!(run.source, Source::Layer(layer) if is_arriving(layer)) {
-                    watch.register(slot, &run.bytes())?;
+                    watch.register(slot, &run.bytes(), Mode::Holes)?;
                 }
             }
         }
@@ -346,6 +360,17 @@ impl Builder {
         self.shared.channel.send(&FromWorker::Watched { starts }, &[watch.as_fd()])?;
         if watching.keeps_watch {
             *self.shared.watch.lock() = Some(watch);
+        }
+        Ok(())
+    }
+
+    /// Registers the ranges whose pages the node maps when they are touched.
+    fn register_lazy(&self, ranges: &[LazyRange], slots: &[(RegionKind, Slot)]) -> io::Result<()> {
+        for LazyRange { region, extents, is_being_copied } in ranges {
+            let tracker = self.shared.tracker.get().ok_or(io::ErrorKind::Unsupported)?;
+            let bytes = ExtentIndex(extents.start).byte_offset()..ExtentIndex(extents.end).byte_offset();
+            let mode = if *is_being_copied { Mode::Unmapped } else { Mode::UnmappedAndWrites };
+            tracker.register(&slots[usize::from(*region)].1, &bytes, mode)?;
         }
         Ok(())
     }

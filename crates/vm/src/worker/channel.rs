@@ -60,6 +60,13 @@ impl Channel {
         self.send_bytes(&protocol::encode(message), descriptors)
     }
 
+    /// Sends a message without descriptors, and fails instead of waiting if the peer's queue is full.
+    pub(crate) fn try_send<M: Message + Serialize>(&self, message: &M) -> io::Result<()> {
+        let flags = SendFlags::NOSIGNAL | SendFlags::DONTWAIT;
+        rustix::net::send(&self.0, &protocol::encode(message), flags)?;
+        Ok(())
+    }
+
     /// Sends a message that is encoded already.
     pub(crate) fn send_bytes(&self, bytes: &[u8], descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
         assert!(descriptors.len() <= DESCRIPTORS_MAX, "too many descriptors in a message");
@@ -156,7 +163,7 @@ mod tests {
     #[test]
     fn last_message_arrives_from_a_peer_that_left_input_unread() {
         let (node, worker) = Channel::pair().unwrap();
-        node.send(&ToWorker::Freeze, &[]).unwrap();
+        node.send(&ToWorker::Pause, &[]).unwrap();
         worker.send(&FromWorker::Done, &[]).unwrap();
         drop(worker);
 

@@ -2,7 +2,9 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::ops::Range;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,12 +15,15 @@ use types::MachineId;
 
 use super::Shared;
 use super::channel::{ReceiveError, Received};
-use super::protocol::{Failure, FromWorker, ToWorker, WireFrozen};
+use super::protocol::{Failure, FromWorker, Onto, ToWorker, WireFrozen};
 use crate::device::Interest;
 use crate::host::Host;
-use crate::machine::freeze::{Captured, Copied, FreezeError};
+use crate::image::changes::Changes;
+use crate::machine::freeze::{Captured, CopyOrder, FreezeError};
 use crate::machine::{FreezeReport, Machine};
+use crate::page_set::pages_of;
 use crate::probe::{Command, Pending, Probe, ProbeError};
+use crate::sys::copier::Sockets;
 use crate::sys::process::{close_stdout, exit};
 
 /// Time after which a guest without a VM exit is reported as running anyway.
@@ -58,6 +63,31 @@ impl Shared {
     }
 }
 
+/// The file at the descriptor number of standard output, which the seccomp filter allows mapping over guest memory.
+enum Mappable {
+    Stdout,
+    Expected,
+    File(File),
+}
+
+impl Mappable {
+    /// Frees the number for the next descriptor that is received.
+    fn expect(&mut self) {
+        if matches!(std::mem::replace(self, Self::Expected), Self::Stdout) {
+            close_stdout();
+        }
+    }
+
+    /// Takes the file of the request that follows [`ToWorker::ExpectFile`].
+    fn receive(&mut self, descriptors: Vec<OwnedFd>) -> Result<&File, Failure> {
+        let received = descriptors.into_iter().next().filter(|file| file.as_raw_fd() == libc::STDOUT_FILENO);
+        let received = received.ok_or_else(|| super::failure("receiving a file to map", &io::ErrorKind::NotFound.into()))?;
+        *self = Self::File(received.into());
+        let Self::File(file) = self else { unreachable!("set above") };
+        Ok(file)
+    }
+}
+
 /// The controller of one machine.
 pub(super) struct Control {
     machine: Machine,
@@ -74,8 +104,8 @@ pub(super) struct Control {
     has_reported_end: bool,
     /// For each vCPU, the probe command that it is executing, if any.
     pending: Vec<Option<Pending>>,
-    copying: Option<Captured>,
-    page_file: Option<OwnedFd>,
+    /// The last file that the node has sent to be mapped. It stays open, so that nothing else gets its number.
+    mappable: Mappable,
 }
 
 impl Control {
@@ -92,8 +122,7 @@ impl Control {
             first_exit_timeout: FIRST_EXIT_TIMEOUT,
             has_reported_end: false,
             pending,
-            copying: None,
-            page_file: None,
+            mappable: Mappable::Stdout,
         }
     }
 
@@ -152,11 +181,7 @@ impl Control {
         let shared = Arc::clone(&self.shared);
         let bell = crate::sys::borrow_fd(&shared.bell);
         let mut fds = vec![PollFd::new(&shared.channel, PollFlags::IN), PollFd::from_borrowed_fd(bell, PollFlags::IN)];
-        let copier: Option<[BorrowedFd<'_>; 2]> =
-            self.copying.as_ref().and_then(Captured::copier).map(|copier| copier.descriptors());
-        fds.extend(copier.into_iter().flatten().map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)));
         let of_devices = if self.machine.is_running() { self.machine.device_interest() } else { Interest::default() };
-        let devices_from = fds.len();
         fds.extend(of_devices.descriptors.iter().map(|(fd, interest)| PollFd::new(fd, *interest)));
         fds.extend(of_devices.disk_events.map(|events| PollFd::from_borrowed_fd(rustix::stdio::stdin(), events)));
         let timeout = (self.unreported.is_some() || self.is_awaited).then_some(self.first_exit_timeout);
@@ -164,7 +189,6 @@ impl Control {
         let ready = rustix::io::retry_on_intr(|| rustix::event::poll(&mut fds, timeout.as_ref()));
         let is_readable = |fd: &PollFd<'_>| !fd.revents().is_empty();
         let (has_request, rung) = (is_readable(&fds[0]), is_readable(&fds[1]));
-        let copied = fds[2..devices_from].iter().any(is_readable);
         drop(fds);
         if rung {
             // EAGAIN: the eventfd has already been read.
@@ -172,9 +196,6 @@ impl Control {
         }
         if ready == Ok(0) {
             self.report_running(0);
-        }
-        if copied {
-            self.finish_freeze();
         }
         if self.machine.is_running() {
             self.machine.serve_devices();
@@ -225,8 +246,22 @@ impl Control {
             }
         };
         match message {
-            ToWorker::Freeze => return self.freeze(descriptors.into_iter().map(File::from).collect(), Copied::Extents),
-            ToWorker::FreezePages => return self.freeze(descriptors.into_iter().map(File::from).collect(), Copied::Pages),
+            ToWorker::Freeze { may_fork, is_tracked } => {
+                let frozen = self.freeze(descriptors, may_fork, is_tracked);
+                let is_frozen = frozen.is_ok();
+                self.send(&frozen.map_or_else(FromWorker::NotFrozen, |frozen| FromWorker::Frozen(Box::new(frozen))));
+                return is_frozen;
+            }
+            ToWorker::Confirm => self.machine.confirm_freeze(),
+            ToWorker::Rebase { region, extents, onto } => {
+                let private_pages = self.rebase(region.into(), &extents, descriptors, onto);
+                self.send(&FromWorker::Pages(private_pages));
+            }
+            ToWorker::CountUnused { region, extents } => {
+                self.send(&FromWorker::Pages(self.count_unused(region.into(), &extents)))
+            }
+            // If pausing fails, the machine stops.
+            ToWorker::Halt => self.machine.pause().unwrap_or_default(),
             ToWorker::LetGo => {
                 drop(self.shared.watch.lock().take());
                 self.send(&FromWorker::HasLetGo);
@@ -255,11 +290,10 @@ impl Control {
                 self.send(&FromWorker::Done);
             }
             ToWorker::Flows => self.send(&FromWorker::Flows(self.machine.flows())),
-            ToWorker::ExpectPageFile => close_stdout(),
+            ToWorker::ExpectFile => self.mappable.expect(),
             ToWorker::PageOut { extents_max, pages_min } => {
-                self.page_file = self.page_file.take().or(descriptors.into_iter().next());
-                let freed_pages = self.page_out(extents_max as usize, pages_min.into());
-                self.send(&FromWorker::PagedOut(freed_pages));
+                let freed_pages = self.page_out(descriptors, extents_max as usize, pages_min.into());
+                self.send(&FromWorker::Pages(freed_pages));
             }
             ToWorker::Probe { vcpu, command } => self.post_command(vcpu, command),
             ToWorker::StopProbe { vcpu } => {
@@ -296,13 +330,14 @@ impl Control {
             }
             #[cfg(feature = "testing")]
             ToWorker::Test(command) => {
-                if let Some(answer) = super::testing::execute(command, &self.machine, &self.shared, descriptors) {
+                if let Some(answer) = super::testing::execute(command, &mut self.machine, &self.shared, descriptors) {
                     self.send(&answer);
                 }
             }
             ToWorker::Build { .. }
             | ToWorker::BuildGiven { .. }
             | ToWorker::Layers
+            | ToWorker::Lazy(_)
             | ToWorker::SharedCode
             | ToWorker::BlockLog
             | ToWorker::DiskCache
@@ -323,10 +358,19 @@ impl Control {
         false
     }
 
-    fn page_out(&mut self, extents_max: usize, pages_min: u64) -> Result<u64, Failure> {
-        let file = self.page_file.as_ref().filter(|_| self.copying.is_none());
-        let file = file.ok_or_else(|| super::failure("paging out", &io::ErrorKind::ResourceBusy.into()))?;
+    fn page_out(&mut self, descriptors: Vec<OwnedFd>, extents_max: usize, pages_min: u64) -> Result<u64, Failure> {
+        let file = self.mappable.receive(descriptors)?;
         self.machine.page_out(&self.host, file.as_fd(), extents_max, pages_min).map_err(|error| freeze_failure(&error))
+    }
+
+    fn rebase(&mut self, region: usize, extents: &[Range<u32>], descriptors: Vec<OwnedFd>, onto: Onto) -> Result<u64, Failure> {
+        let file = self.mappable.receive(descriptors)?;
+        self.machine.rebase(&self.host, region, extents, file, onto).map_err(|error| freeze_failure(&error))
+    }
+
+    fn count_unused(&self, region: usize, extents: &[Range<u32>]) -> Result<u64, Failure> {
+        let counts = extents.iter().map(|extents| self.machine.count_unused(&self.host, region, pages_of(extents)));
+        counts.sum::<io::Result<u64>>().map_err(|error| super::failure("reading the pagemap", &error))
     }
 
     fn post_command(&mut self, vcpu: u8, command: Command) {
@@ -345,55 +389,35 @@ impl Control {
         }
     }
 
-    fn freeze(&mut self, layers: Vec<File>, copied: Copied) -> bool {
-        if self.copying.is_some() {
-            let message = "the previous freeze is still in progress".to_owned();
-            self.send(&FromWorker::NotFrozen(Failure {
-                message,
-                remedy: "retry when the previous freeze has completed".into(),
-                errno: 0,
-            }));
-            return false;
+    fn freeze(&mut self, descriptors: Vec<OwnedFd>, may_fork: bool, is_tracked: bool) -> Result<WireFrozen, Failure> {
+        if self.machine.image().is_none() {
+            let captured = self.machine.capture_first_parent().map_err(|error| freeze_failure(&error))?;
+            return Ok(self.report_of(captured, 0));
         }
-        let regions = self.machine.image().map_or(0, |image| image.regions().len());
-        if layers.len() != regions {
-            let message = format!("{} layers for {regions} regions", layers.len());
-            self.send(&FromWorker::NotFrozen(Failure { message, remedy: "report this as a bug in farfork".into(), errno: 0 }));
-            return false;
-        }
-        match self.machine.capture_instant(&self.host, &layers, copied) {
-            Ok(taken) => {
-                let is_complete = taken.copier().is_none();
-                self.copying = Some(taken);
-                if is_complete {
-                    self.finish_freeze();
-                }
-                is_complete
-            }
-            Err(error) => {
-                self.send(&FromWorker::NotFrozen(freeze_failure(&error)));
-                false
-            }
-        }
+
+        let files: Vec<File> = descriptors.into_iter().map(File::from).collect();
+        let expected = files.split_first_chunk().filter(|(_, layers)| layers.len() == self.machine.class().regions().len());
+        let ([messages, lifeline, changes_file], layers) =
+            expected.ok_or_else(|| super::failure("receiving the new layers", &rustix::io::Errno::MFILE.into()))?;
+
+        let sockets = Sockets { messages: messages.as_fd(), lifeline: lifeline.as_fd() };
+        let order = CopyOrder { layers, sockets, may_fork, is_tracked };
+        let captured = self.machine.capture_changes(&self.host, order).map_err(|error| freeze_failure(&error))?;
+        let changes = Changes::encode(&captured.changes);
+        changes_file.write_all_at(&changes, 0).map_err(|error| super::failure("writing the list of changes", &error))?;
+        Ok(self.report_of(captured, changes.len() as u64))
     }
 
-    fn finish_freeze(&mut self) {
-        let Some(mut taken) = self.copying.take() else { return };
-        match taken.finish_copy() {
-            Ok(report) => {
-                let FreezeReport { stall, rest, capture, scan, instant, copy, dirty_pages, copied_extents } = report;
-                let ns = |duration: Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
-                self.send(&FromWorker::Frozen(Box::new(WireFrozen {
-                    state: taken.state.encode(),
-                    identity_page: self.machine.identity_page(),
-                    maps: taken.maps,
-                    disk_mark: taken.disk_mark,
-                    took_ns: [stall, rest, capture, scan, instant, copy].map(ns),
-                    dirty_pages,
-                    copied_extents,
-                })));
-            }
-            Err(error) => self.send(&FromWorker::NotFrozen(freeze_failure(&error))),
+    fn report_of(&self, captured: Captured, changes_len: u64) -> WireFrozen {
+        let FreezeReport { stall, rest, capture, scan, instant, .. } = captured.report;
+        let ns = |duration: Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+        WireFrozen {
+            state: captured.state.encode(),
+            identity_page: self.machine.identity_page(),
+            maps: captured.maps,
+            changes_len,
+            disk_mark: captured.disk_mark,
+            took_ns: [stall, rest, capture, scan, instant].map(ns),
         }
     }
 

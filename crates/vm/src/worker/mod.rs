@@ -22,7 +22,7 @@ pub mod protocol;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod samples;
 #[cfg(feature = "testing")]
-pub(crate) mod testing;
+pub mod testing;
 pub mod zygote;
 
 use std::io;
@@ -57,6 +57,8 @@ pub(crate) struct Shared {
     activation: Mutex<Option<control::Activation>>,
     /// The userfaultfd, kept open while memory may be absent: when its last descriptor closes, absent memory becomes zeros.
     watch: Mutex<Option<Watch>>,
+    /// The userfaultfd of the shell. It is never closed: without it, the guest would see the stale pages beneath loose ones.
+    tracker: OnceLock<Watch>,
 }
 
 impl Shared {
@@ -64,7 +66,7 @@ impl Shared {
         let bell = EventFd::new(libc::EFD_CLOEXEC | libc::EFD_NONBLOCK)?;
         let first_exit_ns = AtomicU64::new(0);
         let (builder, activation, watch) = (Mutex::default(), Mutex::default(), Mutex::default());
-        Ok(Arc::new(Self { channel, filters, jail, bell, first_exit_ns, builder, activation, watch }))
+        Ok(Arc::new(Self { channel, filters, jail, bell, first_exit_ns, builder, activation, watch, tracker: OnceLock::new() }))
     }
 
     /// Joins the builder thread, the last thread that can map an image.

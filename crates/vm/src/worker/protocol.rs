@@ -6,6 +6,7 @@
 //! Add new variants at the end. Changing an existing variant needs a new version.
 
 use std::num::NonZeroU64;
+use std::ops::Range;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,7 @@ use crate::facts::HostFacts;
 pub use crate::image::wire::{WireClass, WireImage};
 use crate::jail::Jail;
 use crate::linux::Start;
+pub use crate::machine::rebase::Onto;
 use crate::probe::{Command, Reply};
 
 /// Maximum message size: a machine state, and the maps of two regions with 512 runs each.
@@ -27,7 +29,7 @@ pub const MESSAGE_SIZE_MAX: usize = 192 << 10;
 pub const DESCRIPTORS_MAX: usize = 200;
 
 const MAGIC: [u8; 2] = *b"ff";
-const VERSION: u16 = 3;
+const VERSION: u16 = 4;
 const HEADER_SIZE: usize = 4;
 
 /// Marker for the message types.
@@ -152,8 +154,14 @@ pub enum ToWorker {
         /// The machine's ID.
         id: MachineId,
     },
-    /// Freeze the machine into an image. If the machine was forked, the message carries a memfd for each region's new layer.
-    Freeze,
+    /// Freeze the machine into an image. If it has an image already, the message carries the copier's two sockets, a memfd for the
+    /// list of changes, and a memfd for each region's new layer.
+    Freeze {
+        /// Whether a copier may be forked. Otherwise the changes are copied during the pause.
+        may_fork: bool,
+        /// Whether a userfaultfd tracks writes to some of the machine's memory.
+        is_tracked: bool,
+    },
     /// Pause the guest.
     Pause,
     /// Resume the guest.
@@ -189,9 +197,8 @@ pub enum ToWorker {
         /// node died. False only in the test of this guard.
         keeps_watch: bool,
     },
-    /// Freeze a child whose memory may be only partially resident, copying only the pages that it has written. Carries a memfd
-    /// for each region. The node fills in the remaining pages of each partly written extent.
-    FreezePages,
+    /// Later freezes build on the image of the last one. There is no response.
+    Confirm,
     /// All memory has arrived: close the userfaultfd.
     LetGo,
     /// Become a first parent that boots a Linux kernel. Carries a memfd for each region; the kernel is already in them.
@@ -248,10 +255,10 @@ pub enum ToWorker {
         /// Limit of each direction of the network card.
         network: Option<NonZeroU64>,
     },
-    /// Free the number of standard output for the page file: the seccomp filter allows mapping that number.
-    ExpectPageFile,
-    /// Move private memory to the page file. The first such request directly follows [`ToWorker::ExpectPageFile`], and carries
-    /// the file. The response is [`FromWorker::PagedOut`].
+    /// Free the number of standard output for the file of the next request: the seccomp filter allows mapping that number.
+    ExpectFile,
+    /// Move private memory to the page file. Follows [`ToWorker::ExpectFile`], and carries the file. The response is
+    /// [`FromWorker::Pages`], with the pages that were freed.
     PageOut {
         /// Maximum number of extents.
         extents_max: u32,
@@ -262,6 +269,27 @@ pub enum ToWorker {
     DiskCache,
     /// Report the guest's outbound traffic.
     Flows,
+    /// Map a read-only file over extents. Follows [`ToWorker::ExpectFile`], and carries the file. The response is
+    /// [`FromWorker::Pages`], with the pages that stay private.
+    Rebase {
+        /// Index of the region.
+        region: u8,
+        /// The extents, which are at the same offsets in the file.
+        extents: Vec<Range<u32>>,
+        /// The content of the file.
+        onto: Onto,
+    },
+    /// Count the pages that the guest has freed or overwritten since its last image. The response is [`FromWorker::Pages`].
+    CountUnused {
+        /// Index of the region.
+        region: u8,
+        /// The extents in which to count.
+        extents: Vec<Range<u32>>,
+    },
+    /// Before a fork: register these ranges with the userfaultfd of [`FromWorker::Built`].
+    Lazy(Vec<LazyRange>),
+    /// Pause the guest, which is about to be killed. There is no response.
+    Halt,
     /// A test-only request.
     #[cfg(feature = "testing")]
     Test(super::testing::TestCommand),
@@ -270,10 +298,12 @@ pub enum ToWorker {
 /// Message from a worker to the node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum FromWorker {
-    /// The shell is ready.
+    /// The shell is ready. Carries a userfaultfd for its memory, if the worker can create one.
     Built {
         /// How long building it took, in nanoseconds.
         took_ns: u64,
+        /// The address in the worker at which each region begins.
+        starts: Vec<u64>,
     },
     /// The machine runs. All times are in nanoseconds.
     Running {
@@ -288,7 +318,7 @@ pub enum FromWorker {
     },
     /// A request failed. The worker is unusable afterwards, unless its machine was already running.
     Failed(Failure),
-    /// An image was made.
+    /// The machine was captured. Its copier reports on its own socket.
     Frozen(Box<WireFrozen>),
     /// The freeze failed; the machine continues unchanged.
     NotFrozen(Failure),
@@ -328,8 +358,8 @@ pub enum FromWorker {
     HasLetGo,
     /// The extents that the machine has touched.
     Touched(Vec<WorkingSetRun>),
-    /// The number of pages that were freed by paging out.
-    PagedOut(Result<u64, Failure>),
+    /// A number of pages, whose meaning depends on the request.
+    Pages(Result<u64, Failure>),
     /// The guest's outbound traffic since the fork.
     Flows(Vec<Flow>),
     /// The result of an escape attempt: 0 for success, or the errno.
@@ -345,7 +375,18 @@ pub struct WireCpu {
     pub(crate) cpu: GuestCpu,
 }
 
-/// A worker's report of a completed freeze.
+/// Extents whose pages the node maps into a child when it touches them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LazyRange {
+    /// Index of the region.
+    pub region: u8,
+    /// The extents.
+    pub extents: Range<u32>,
+    /// Whether their layer is still being copied. Otherwise some of their pages are loose.
+    pub is_being_copied: bool,
+}
+
+/// A worker's report of a freeze.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct WireFrozen {
     /// The machine state, encoded.
@@ -353,17 +394,15 @@ pub struct WireFrozen {
     pub state: Vec<u8>,
     /// Address of the page in which a child finds its machine ID.
     pub identity_page: Option<GuestAddress>,
-    /// The extent map of each region. It refers to the layers of the machine's source image and to the new layer.
+    /// The extent map of each region, if the machine was a first parent.
     pub maps: Vec<ExtentMap>,
+    /// Otherwise, the size in bytes of the list of changes that the worker has written.
+    pub changes_len: u64,
     /// Number of the mark that the worker sent on the disk's socket during the pause; 0 without a disk.
     pub disk_mark: u64,
-    /// Durations of the freeze in nanoseconds, in this order: the guest's whole stall; its four parts (pausing the vCPUs,
-    /// capturing the state, finding dirty pages, and forking the copier or remapping memory); and the copying after the stall.
-    pub took_ns: [u64; 6],
-    /// Number of pages that the machine had written.
-    pub dirty_pages: u64,
-    /// Number of extents that the freeze copied.
-    pub copied_extents: u64,
+    /// Durations of the freeze in nanoseconds: the guest's whole stall, and then its four parts (pausing the vCPUs, capturing the
+    /// state, finding the changes, and forking the copier or remapping memory).
+    pub took_ns: [u64; 5],
 }
 
 /// Encodes a message.
@@ -430,7 +469,7 @@ mod tests {
 
     #[test]
     fn invalid_messages_are_rejected() {
-        let good = encode(&FromWorker::Built { took_ns: 300 });
+        let good = encode(&FromWorker::Built { took_ns: 300, starts: Vec::new() });
         let with = |at: usize, value: u8| {
             let mut bytes = good.clone();
             bytes[at] = value;

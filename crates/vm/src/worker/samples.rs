@@ -4,7 +4,9 @@ use types::manifest::WorkingSetRun;
 use types::{ExtentIndex, ExtentMap, GuestAddress, LayerIndex, MachineId, MemorySize, PageIndex, Reason, Source};
 use uuid::Uuid;
 
-use super::protocol::{Exit, Failure, FromWorker, FromZygote, ToWorker, ToZygote, WireClass, WireFrozen, WireImage, encode};
+use super::protocol::{
+    Exit, Failure, FromWorker, FromZygote, LazyRange, Onto, ToWorker, ToZygote, WireClass, WireFrozen, WireImage, encode,
+};
 use crate::class::Class;
 use crate::linux::Start;
 use crate::probe::Command;
@@ -31,9 +33,8 @@ pub(crate) fn all(state: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
         state: state.to_vec(),
         identity_page: Some(GuestAddress(0x5000)),
         maps: vec![map()],
-        took_ns: [1, 2, 3, 4, 5, 6],
-        dirty_pages: 7,
-        copied_extents: 8,
+        changes_len: 6,
+        took_ns: [1, 2, 3, 4, 5],
     };
     let verify = Command::Verify { first: PageIndex(256), count: 3, epoch: 4 };
     vec![
@@ -47,7 +48,7 @@ pub(crate) fn all(state: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
         ("layers", encode(&ToWorker::Layers)),
         ("fork", encode(&ToWorker::Fork { id: id(), image: postcard::to_stdvec(&image).expect("valid") })),
         ("boot-probe", encode(&ToWorker::BootProbe { id: id() })),
-        ("freeze", encode(&ToWorker::Freeze)),
+        ("freeze", encode(&ToWorker::Freeze { may_fork: true, is_tracked: false })),
         ("pause", encode(&ToWorker::Pause)),
         ("resume", encode(&ToWorker::Resume)),
         ("probe", encode(&ToWorker::Probe { vcpu: 1, command: verify })),
@@ -63,7 +64,11 @@ pub(crate) fn all(state: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
                 keeps_watch: true,
             }),
         ),
-        ("freeze-pages", encode(&ToWorker::FreezePages)),
+        ("confirm", encode(&ToWorker::Confirm)),
+        ("rebase", encode(&ToWorker::Rebase { region: 0, extents: vec![1..2, 4..8], onto: Onto::Zeros })),
+        ("count-unused", encode(&ToWorker::CountUnused { region: 1, extents: vec![1..2, 4..8] })),
+        ("lazy", encode(&ToWorker::Lazy(vec![LazyRange { region: 0, extents: 1..2, is_being_copied: true }]))),
+        ("halt", encode(&ToWorker::Halt)),
         ("let-go", encode(&ToWorker::LetGo)),
         ("touched", encode(&ToWorker::Touched)),
         ("connect", encode(&ToWorker::Connect { port: 1024 })),
@@ -82,14 +87,14 @@ pub(crate) fn all(state: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
         ("decode", encode(&ToWorker::Decode)),
         ("suspend", encode(&ToWorker::Suspend)),
         ("limit-rates", encode(&ToWorker::LimitRates { disk: std::num::NonZeroU64::new(5), network: None })),
-        ("expect-page-file", encode(&ToWorker::ExpectPageFile)),
+        ("expect-file", encode(&ToWorker::ExpectFile)),
         ("page-out", encode(&ToWorker::PageOut { extents_max: 3, pages_min: 8 })),
         ("disk-cache", encode(&ToWorker::DiskCache)),
-        ("paged-out", encode(&FromWorker::PagedOut(Ok(7)))),
+        ("pages", encode(&FromWorker::Pages(Ok(7)))),
         ("touches", encode(&FromWorker::Touched(vec![WorkingSetRun { region: 1, start: ExtentIndex(2), count: 3 }]))),
         ("has-let-go", encode(&FromWorker::HasLetGo)),
         ("watched", encode(&FromWorker::Watched { starts: vec![1 << 45] })),
-        ("built", encode(&FromWorker::Built { took_ns: 1 })),
+        ("built", encode(&FromWorker::Built { took_ns: 1, starts: vec![1 << 45] })),
         ("running", encode(&FromWorker::Running { received_ns: 1, first_ns: 2, map_ns: 3, restore_ns: 4 })),
         ("failed", encode(&FromWorker::Failed(failure()))),
         ("frozen", encode(&FromWorker::Frozen(Box::new(frozen)))),

@@ -1,13 +1,16 @@
 //! Test-only requests to a worker.
 
-use std::os::fd::OwnedFd;
+use std::ops::Range;
+use std::os::fd::{AsFd, OwnedFd};
 
 use serde::{Deserialize, Serialize};
+use types::{GuestAddress, PAGE_SIZE};
 
 use super::Shared;
 use super::protocol::FromWorker;
 use crate::harness::{Crash, attempts};
 use crate::machine::Machine;
+use crate::planted::Bug;
 use crate::sys::attempts::memory;
 
 /// A test-only request.
@@ -25,12 +28,22 @@ pub enum TestCommand {
     },
     /// Crash in the given way.
     Crash(Crash),
+    /// Free these pages, as the balloon does.
+    Free(Range<u64>),
+    /// Map the attached file over these pages, as a read from the disk cache does. Seccomp must be off.
+    MapFile(Range<u64>),
+    /// Write all RAM to the attached file during the next freeze.
+    FullCopy,
+    /// Make a failpoint fail once.
+    Fail(String),
+    /// Plant a bug.
+    Plant(Bug),
 }
 
 /// Handles a request. Returns the worker's response, if there is one.
 pub(super) fn execute(
     command: TestCommand,
-    machine: &Machine,
+    machine: &mut Machine,
     shared: &Shared,
     descriptors: Vec<OwnedFd>,
 ) -> Option<FromWorker> {
@@ -47,5 +60,28 @@ pub(super) fn execute(
             None
         }
         TestCommand::Crash(crash) => crash.happen(),
+        TestCommand::Free(pages) => {
+            let at = GuestAddress(pages.start * PAGE_SIZE);
+            attempted(machine.mapped.lock().free(&machine.memory().for_devices(), at, (pages.end - pages.start) * PAGE_SIZE))
+        }
+        TestCommand::MapFile(pages) => {
+            attempted(machine.mapped.lock().map(&machine.memory().for_devices(), &[pages], descriptors[0].as_fd(), 0))
+        }
+        TestCommand::FullCopy => {
+            machine.full_copy = descriptors.into_iter().next().map(Into::into);
+            attempted(Ok(()))
+        }
+        TestCommand::Fail(name) => {
+            std::mem::forget(crate::failpoint::arm(name.leak(), 0, libc::ENOMEM));
+            attempted(Ok(()))
+        }
+        TestCommand::Plant(bug) => {
+            bug.plant();
+            attempted(Ok(()))
+        }
     }
+}
+
+fn attempted(result: std::io::Result<()>) -> Option<FromWorker> {
+    Some(FromWorker::Attempted(result.err().map_or(0, |error| error.raw_os_error().unwrap_or(libc::EIO))))
 }

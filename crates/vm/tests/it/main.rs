@@ -9,6 +9,8 @@ mod fleet;
 mod fork;
 mod given;
 mod holes;
+mod incremental;
+mod incremental_model;
 mod leaks;
 mod prepared;
 mod probe;

@@ -5,13 +5,12 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use types::PAGE_SIZE;
 use virtio_queue::Queue;
 
 use super::mapped::MappedPages;
 use super::{BadQueue, VirtioDevice, each_chain};
 use crate::device::BadDeviceState;
-use crate::sys::guest_memory::{Ram, discard};
+use crate::sys::guest_memory::Ram;
 
 const F_PAGE_REPORTING: u64 = 1 << 5;
 /// Follows the queues for inflating and deflating, which stay unused because the balloon's target size is zero.
@@ -36,9 +35,7 @@ impl VirtioDevice for Balloon {
     fn notified(&mut self, queue: u16, queues: &mut [Queue], ram: &Ram) -> Result<bool, BadQueue> {
         each_chain(&mut queues[usize::from(queue)], ram, |chain| {
             for free in chain.filter(|_| queue == REPORTS) {
-                let (at, len) = (free.addr().0, u64::from(free.len()));
-                discard(ram, types::GuestAddress(at), len)?;
-                self.mapped.lock().forget(at / PAGE_SIZE..(at + len) / PAGE_SIZE);
+                self.mapped.lock().free(ram, types::GuestAddress(free.addr().0), free.len().into())?;
             }
             Ok(Some(0))
         })

@@ -1,14 +1,14 @@
-//! The pages of guest memory that are mapped from the disk cache. The host's kernel reports them as clean, but they differ from
-//! the machine's image, so a branch must copy them.
+//! The pages of guest memory whose mappings the devices have changed. The host's kernel reports them as clean. But those that are
+//! mapped from the disk cache differ from the machine's image, and those that the guest has freed need not be in it.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
 
 use types::{GuestAddress, PAGE_SIZE};
 
-use crate::sys::guest_memory::{Ram, map_file};
+use crate::page_set::PageSet;
+use crate::sys::guest_memory::{Ram, discard, map_file};
 
 /// Maximum number of places at which the disk cache splits the mapping of guest memory. A process has at most 65,530 mappings,
 /// and each takes about 200 bytes in the kernel.
@@ -19,7 +19,10 @@ const RUN_PAGES_MIN: u64 = 2;
 /// The mapped pages of one machine. Pages are numbered by their guest address.
 #[derive(Debug, Default)]
 pub(crate) struct MappedPages {
+    /// The pages that were mapped from the disk cache since the last freeze.
     in_use: PageSet,
+    /// The pages that the guest has reported as free. It may have written some of them since.
+    pub(crate) freed: PageSet,
     /// The pages at which a mapping begins or ends. They remain when the guest frees the pages.
     splits: PageSet,
 }
@@ -28,64 +31,41 @@ impl MappedPages {
     /// Whether a read into these runs of pages should be mapped.
     pub(super) fn accepts(&self, runs: &[Range<u64>]) -> bool {
         let (count, pages) = (runs.len() as u64, runs.iter().map(|run| run.end - run.start).sum::<u64>());
-        count > 0 && pages >= count * RUN_PAGES_MIN && self.splits.len + 2 * count <= SPLITS_MAX
+        count > 0 && pages >= count * RUN_PAGES_MIN && self.splits.len() + 2 * count <= SPLITS_MAX
     }
 
     /// Maps consecutive bytes of the cache, from `offset` on, into runs of pages. After an error, some may be mapped.
-    pub(super) fn map(&mut self, ram: &Ram, runs: &[Range<u64>], cache: BorrowedFd<'_>, mut offset: u64) -> io::Result<()> {
+    pub(crate) fn map(&mut self, ram: &Ram, runs: &[Range<u64>], cache: BorrowedFd<'_>, mut offset: u64) -> io::Result<()> {
         for run in runs {
             let bytes = (run.end - run.start) * PAGE_SIZE;
             map_file(ram, GuestAddress(run.start * PAGE_SIZE), bytes, cache, offset)?;
             offset += bytes;
-            self.in_use.set(run.clone(), true);
-            self.splits.set(run.clone(), false);
-            [run.start, run.end].into_iter().for_each(|page| self.splits.set(page..page + 1, true));
+            self.in_use.insert(run.clone());
+            self.splits.remove(run.clone());
+            self.splits.insert(run.start..run.start + 1);
+            self.splits.insert(run.end..run.end + 1);
         }
         Ok(())
     }
 
-    /// Forgets pages that the guest has freed: it writes them before it reads them again.
-    pub(super) fn forget(&mut self, pages: Range<u64>) {
-        self.in_use.set(pages, false);
+    /// Returns the memory of pages that the guest has freed to the host. The guest writes them before it reads them again.
+    pub(crate) fn free(&mut self, ram: &Ram, at: GuestAddress, len: u64) -> io::Result<()> {
+        discard(ram, at, len)?;
+
+        let pages = at.0 / PAGE_SIZE..(at.0 + len) / PAGE_SIZE;
+        self.in_use.remove(pages.clone());
+        self.freed.insert(pages);
+        Ok(())
+    }
+
+    /// Forgets that pages are mapped from the disk cache, once a freeze has taken note of them.
+    pub(crate) fn forget(&mut self, pages: Range<u64>) {
+        self.in_use.remove(pages);
     }
 
     /// Returns the mapped pages within a range, ascending and numbered from its start.
     pub(crate) fn within(&self, pages: &Range<u64>) -> Vec<Range<u64>> {
-        let mut runs: Vec<Range<u64>> = Vec::new();
-        for page in self.in_use.iter().filter(|page| pages.contains(page)).map(|page| page - pages.start) {
-            match runs.last_mut() {
-                Some(last) if last.end == page => last.end += 1,
-                _ => runs.push(page..page + 1),
-            }
-        }
-        runs
-    }
-}
-
-/// A sparse bitmap.
-#[derive(Debug, Default)]
-struct PageSet {
-    words: BTreeMap<u64, u64>,
-    len: u64,
-}
-
-impl PageSet {
-    fn set(&mut self, pages: Range<u64>, is_member: bool) {
-        for number in (pages.start / 64..pages.end.div_ceil(64)).filter(|_| !pages.is_empty()) {
-            let (from, to) = (pages.start.saturating_sub(number * 64), (pages.end - number * 64).min(64));
-            let (mask, old) = (u64::MAX >> (64 - (to - from)) << from, self.words.remove(&number).unwrap_or(0));
-            let new = if is_member { old | mask } else { old & !mask };
-            self.len = self.len + u64::from(new.count_ones()) - u64::from(old.count_ones());
-            if new != 0 {
-                self.words.insert(number, new);
-            }
-        }
-    }
-
-    fn iter(&self) -> impl Iterator<Item = u64> + '_ {
-        self.words
-            .iter()
-            .flat_map(|(number, word)| (0..64).filter(move |bit| word >> bit & 1 != 0).map(move |bit| number * 64 + bit))
+        self.in_use.ranges_within(pages.clone()).map(|run| run.start - pages.start..run.end - pages.start).collect()
     }
 }
 

@@ -1,5 +1,3 @@
-use std::collections::BTreeSet;
-
 use vm_memory::{Bytes, GuestAddress};
 
 use super::*;
@@ -97,30 +95,12 @@ fn reads_are_copied_where_mapping_does_not_pay_or_space_is_short() {
     let [only_child] = siblings(Settings::default());
     let [on_full_host, _sibling] = siblings(Settings { reserve_bytes: u64::MAX, ..Settings::default() });
     let [scattered, at_limit, _sibling] = siblings(Settings::default());
-    at_limit.mapped.lock().splits.set(1000..1000 + SPLITS_MAX, true);
+    at_limit.mapped.lock().splits.insert(1000..1000 + SPLITS_MAX);
     let (whole, apart) = ([pages(60, 1), pages(61, 1)], [pages(60, 1), pages(62, 1)]);
     for (disk, buffers) in [(only_child, whole), (on_full_host, whole), (scattered, apart), (at_limit, whole)] {
         let mut disk = driver(disk);
         transfer(&mut disk, false, 0x2000, &buffers);
         assert_eq!(buffers.map(|(at, _)| disk.ram.read_obj::<u64>(GuestAddress(at)).unwrap()), [16, 24]);
         assert_eq!(mapped(&disk), []);
-    }
-}
-
-#[test]
-fn page_set_equals_a_model() {
-    let seed = fastrand::u64(..);
-    println!("seed {seed}");
-    let (mut random, mut set, mut model) = (fastrand::Rng::with_seed(seed), PageSet::default(), BTreeSet::new());
-    for _ in 0..500 {
-        let (start, is_member) = (random.u64(..300), random.bool());
-        let range = start..start + random.u64(..150);
-        set.set(range.clone(), is_member);
-        if is_member {
-            model.extend(range)
-        } else {
-            model.retain(|page| !range.contains(page))
-        }
-        assert!(set.iter().eq(model.iter().copied()) && set.len == model.len() as u64);
     }
 }

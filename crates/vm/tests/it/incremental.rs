@@ -1,0 +1,233 @@
+//! Incremental freezes: what they copy and hash, what memory they keep, and children that start before the copy is complete.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use types::{EXTENT_SIZE, PAGE_SIZE, PageIndex, Reason};
+use vm::Pool;
+use vm::counters::{COPIED_BYTES, HASHED_BYTES};
+use vm::harness::{class, host, new_id, seed};
+use vm::image::{Image, Policy, resident_bytes};
+use vm::jail::{Jail, Mechanism};
+use vm::pool::{ForkOptions, Jailed, Settings};
+use vm::probe::{self, Command};
+use vm::worker::testing::TestCommand;
+
+use crate::workers::{check, fork, image, settings};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+const MIB: u64 = 1 << 20;
+const HEAP_PAGES: u64 = 32 * 256;
+const HEAP_BYTES: u64 = HEAP_PAGES * PAGE_SIZE;
+
+fn pool() -> Pool {
+    pool_in(Jail::whole())
+}
+
+fn pool_in(jail: Jail) -> Pool {
+    let policy = Policy { slack_bytes: MIB, early_bytes: Some(8 * MIB), ..Policy::default() };
+    Pool::open(host(), Settings { policy, jail, ..settings() }).unwrap()
+}
+
+/// Returns a machine that has filled its heap with epoch 8 since its fork.
+fn filled_machine(pool: &Pool) -> Jailed {
+    let machine = fork(pool, &image(pool, class(64, 1), 10), 1).remove(0);
+    fill(&machine, 0, HEAP_PAGES, 8);
+    machine
+}
+
+fn fill(machine: &Jailed, first: u64, count: u64, epoch: u64) {
+    machine.call(0, Command::Fill { first: PageIndex(probe::first_work_page().0 + first), count, epoch }).unwrap();
+}
+
+/// Freezes and hashes a machine, and waits for its rebase.
+fn freeze(machine: &Jailed) -> Arc<Image> {
+    let image = machine.freeze().unwrap().image;
+    image.manifest().unwrap();
+    machine.wait_for_rebase();
+    image
+}
+
+/// Returns whether the host has a feature. Tests of features that it lacks are skipped.
+fn is_supported(has_feature: bool) -> bool {
+    if !has_feature {
+        println!("SKIPPED: userfaultfd: this kernel lacks minor faults or write tracking");
+    }
+    has_feature
+}
+
+#[test]
+fn later_freezes_copy_and_hash_only_what_has_changed() {
+    let pool = pool();
+    let parent = filled_machine(&pool);
+    let mut images = vec![freeze(&parent)];
+    assert!(parent.private_bytes().unwrap() < HEAP_BYTES / 2, "the parent shares its memory with the image");
+
+    for step in 0..10 {
+        let copied = COPIED_BYTES.get();
+        let hashed = HASHED_BYTES.get();
+        fill(&parent, step * 700, 64, 100 + step);
+        images.push(freeze(&parent));
+        assert!(COPIED_BYTES.get() - copied < MIB && HASHED_BYTES.get() - hashed < MIB, "step {step}");
+    }
+
+    assert!(resident_bytes(images.iter().map(|image| &**image)) < HEAP_BYTES + 10 * MIB);
+    check(&fork(&pool, &images[0], 1)[0], HEAP_PAGES, 8);
+    check(&fork(&pool, &images[10], 1)[0], 64, 100);
+}
+
+#[test]
+fn scattered_writes_are_copied_at_most_five_times() {
+    let pool = pool();
+    if !is_supported(pool.host().can_track_writes()) {
+        return;
+    }
+    let parent = filled_machine(&pool);
+    freeze(&parent);
+
+    let mut dice = fastrand::Rng::with_seed(seed());
+    let copied = COPIED_BYTES.get();
+    let mut changed_pages = 0;
+    for step in 0..80 {
+        for _ in 0..128 {
+            fill(&parent, dice.u64(..HEAP_PAGES), 1, 100 + step);
+        }
+        let frozen = parent.freeze().unwrap();
+        changed_pages += 128;
+        assert!(frozen.image.regions()[0].loose_page_count() < HEAP_PAGES / 2);
+    }
+
+    parent.wait_for_rebase();
+    let copied = COPIED_BYTES.get() - copied;
+    assert!(copied <= 5 * changed_pages * PAGE_SIZE, "{copied} bytes for {changed_pages} pages");
+}
+
+#[test]
+fn chain_of_branches_keeps_little_beside_its_tip() {
+    let pool = pool();
+    let mut tip = filled_machine(&pool);
+    // Each step leaves one extent in its layer, and the next overwrites the other eight.
+    for step in 0..60 {
+        fill(&tip, 0, 128, 100 + step);
+        fill(&tip, 200 + step * 64, 1, 100 + step);
+        tip = fork(&pool, &freeze(&tip), 1).remove(0);
+    }
+
+    let image = freeze(&tip);
+    let wasted_bytes = image.stored_bytes().unwrap() - image.ram_data_bytes();
+    assert!(wasted_bytes < HEAP_BYTES / 2, "{wasted_bytes} bytes");
+    check(&tip, 128, 159);
+}
+
+#[test]
+fn freed_memory_leaves_later_images() {
+    // The test frees pages on a thread whose filter would forbid it.
+    let pool = pool_in(Jail::without([Mechanism::Seccomp]));
+    let parent = filled_machine(&pool);
+    let full = freeze(&parent).ram_data_bytes();
+
+    let first = probe::first_work_page().0;
+    assert_eq!(parent.request_for_test(TestCommand::Free(first + 256..first + HEAP_PAGES), &[]).unwrap(), 0);
+    freeze(&parent);
+    let image = freeze(&parent);
+
+    assert!(image.ram_data_bytes() <= full - HEAP_BYTES + MIB + EXTENT_SIZE);
+    assert!(image.stored_bytes().unwrap() < HEAP_BYTES / 4, "the layer of the heap is gone");
+    check(&fork(&pool, &image, 1)[0], 256, 8);
+}
+
+#[test]
+fn layers_count_towards_their_last_user_who_can_page_them_out() {
+    let pool = pool();
+    let parent = filled_machine(&pool);
+    let image = freeze(&parent);
+    assert!(parent.measure().unwrap().0 < HEAP_BYTES / 2, "the image counts instead");
+    assert!(parent.changed_bytes() < HEAP_BYTES / 2 && parent.written_bytes() >= HEAP_BYTES);
+
+    drop(image);
+    assert!(parent.measure().unwrap().0 >= HEAP_BYTES);
+    while parent.page_out(true).unwrap() >= MIB {}
+    assert!(parent.measure().unwrap().0 < HEAP_BYTES / 2 && parent.paged_out_bytes() >= HEAP_BYTES);
+
+    check(&fork(&pool, &freeze(&parent), 1)[0], HEAP_PAGES, 8);
+    assert_eq!(parent.paged_out_bytes(), 0, "the image has replaced the page file");
+    check(&parent, HEAP_PAGES, 8);
+}
+
+#[test]
+fn overwritten_layers_are_released_once_no_image_uses_them() {
+    let pool = pool();
+    let parent = filled_machine(&pool);
+    freeze(&parent);
+
+    fill(&parent, 256, HEAP_PAGES - 256, 9);
+    assert!(parent.measure().unwrap().0 > 2 * HEAP_BYTES - 2 * MIB);
+    parent.release_unused_layers();
+    parent.wait_for_background_work();
+    assert!(parent.measure().unwrap().0 < HEAP_BYTES * 3 / 2);
+
+    check(&fork(&pool, &freeze(&parent), 1)[0], 256, 8);
+}
+
+#[test]
+fn freezes_do_not_renew_the_memory_limit() {
+    let pool = pool();
+    if !pool.has_groups() {
+        return;
+    }
+    let template = image(&pool, class(256, 1), 10);
+    let limited = ForkOptions { limit_bytes: Some(16 * MIB), ..ForkOptions::default() };
+    let greedy = pool.fork(&template, &[new_id()], limited).remove(0).unwrap().0;
+
+    for step in 0..16 {
+        let first = PageIndex(probe::first_work_page().0 + step * 3072);
+        if greedy.call(0, Command::Fill { first, count: 3072, epoch: 3 }).is_err() || greedy.freeze().is_err() {
+            break;
+        }
+        greedy.wait_for_rebase();
+    }
+    assert_eq!(greedy.wait_for_end(TIMEOUT).map(|ended| ended.reason), Some(Reason::Oom));
+}
+
+#[test]
+fn children_of_a_large_branch_start_early_and_outlive_their_parent() {
+    let pool = pool();
+    if !is_supported(pool.host().can_start_early()) {
+        return;
+    }
+    let parent = filled_machine(&pool);
+
+    let held = vm::failpoint::hold("freeze.copy");
+    let image = parent.freeze().unwrap().image;
+    parent.kill();
+    let child = fork(&pool, &image, 1).remove(0);
+    check(&child, HEAP_PAGES / 2, 8);
+    assert!(!image.is_plain() && parent.ended().is_none(), "the copy is still in progress");
+
+    drop(held);
+    assert_eq!(parent.wait_for_end(TIMEOUT).unwrap().reason, Reason::Killed);
+    check(&child, HEAP_PAGES, 8);
+    check(&fork(&pool, &freeze(&child), 1)[0], HEAP_PAGES, 8);
+}
+
+#[test]
+fn failed_copy_ends_early_children_and_spares_the_parent() {
+    let pool = pool();
+    if !is_supported(pool.host().can_start_early()) {
+        return;
+    }
+    let parent = filled_machine(&pool);
+
+    let held = vm::failpoint::hold("freeze.copy");
+    let image = parent.freeze().unwrap().image;
+    let child = fork(&pool, &image, 1).remove(0);
+    let armed = vm::failpoint::arm("freeze.copy", 0, libc::ENOMEM);
+    vm::failpoint::release();
+    assert_eq!(child.wait_for_end(TIMEOUT).unwrap().reason, Reason::PageSourceLost);
+    drop((held, armed));
+
+    let refused = pool.fork(&image, &[new_id()], ForkOptions::default()).remove(0).unwrap_err();
+    assert!(refused.to_string().contains("not completely copied"), "{refused}");
+    assert!(image.manifest().is_err());
+    check(&fork(&pool, &freeze(&parent), 1)[0], HEAP_PAGES, 8);
+}
