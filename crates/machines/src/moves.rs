@@ -173,7 +173,7 @@ impl Moves {
 
     /// Returns the resources that a machine would take on another node.
     fn needs(&self, state: &State, machine: &Machine, node: NodeId) -> Resources {
-        let bytes = machine.claim_bytes.max(self.local.service().machines().measured_bytes(machine.forked.id));
+        let bytes = machine.claim_bytes.max(self.local.service().machines().written_bytes(machine.forked.id));
         needs_on(state, node, bytes, machine.class.vcpu_count())
     }
 

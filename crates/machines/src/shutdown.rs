@@ -229,12 +229,12 @@ impl Shutdown {
         let turns = u32::try_from(writers.div_ceil(concurrency)).unwrap_or(u32::MAX).max(1);
         let sync_timeout = stop.timeout / 4 / turns;
 
-        // A freeze copies a machine's private memory. One that is larger than the room has it to itself.
+        // A freeze copies what a machine has changed. One that is larger than the room has it to itself.
         let room_mib = mib(node::available_memory().unwrap_or(u64::MAX) / 2).max(1);
         let room = &Semaphore::new(room_mib as usize);
 
         let preserving = stream::iter(ids).for_each_concurrent(concurrency, |id| async move {
-            let _room = room.acquire_many(mib(self.local.service().machines().measured_bytes(id)).min(room_mib)).await;
+            let _room = room.acquire_many(mib(self.local.service().machines().changed_bytes(id)).min(room_mib)).await;
             if let Err(error) = self.move_or_save(stop, id, sync_timeout).await {
                 tracing::warn!(machine = %id, %error, remedy = error.remedy(), "cannot move or pause a machine");
                 stop.failures.lock().insert(id, error.to_string());

@@ -138,8 +138,13 @@ pub trait Machines: Send + Sync + 'static {
         0
     }
 
-    /// Returns the disk space of a machine's memory that has been paged out, in bytes.
-    fn paged_out_bytes(&self, _machine: MachineId) -> u64 {
+    /// Returns an upper estimate of the memory in bytes that a machine's next freeze adds on this node. Does not block.
+    fn changed_bytes(&self, _machine: MachineId) -> u64 {
+        0
+    }
+
+    /// Estimates the bytes that a machine holds beyond the image that it was forked from, shared or not. Does not block.
+    fn written_bytes(&self, _machine: MachineId) -> u64 {
         0
     }
 

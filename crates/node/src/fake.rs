@@ -55,6 +55,8 @@ pub struct FakeOptions {
     pub in_software: bool,
     /// Reported memory use of each machine in bytes. With 0, images report no memory use either.
     pub machine_bytes: u64,
+    /// Bytes that each freeze is expected to add. The default is `machine_bytes`.
+    pub changed_bytes: Option<u64>,
     /// Whether all machines but the newest are busy. That one always has more memory to page out.
     pub pages_out: bool,
 }
@@ -121,6 +123,7 @@ impl FromStr for FakeOptions {
                 "store_full" => options.store_full = number != 0,
                 "settle_ms" => options.settle = Duration::from_millis(number),
                 "machine_mib" => options.machine_bytes = number << 20,
+                "changed_mib" => options.changed_bytes = Some(number << 20),
                 "pages_out" => options.pages_out = number != 0,
                 "in_software" => options.in_software = number != 0,
                 "loses_sources" => options.loses_sources = number != 0,
@@ -313,6 +316,14 @@ impl Machines for FakeEngine {
 
     fn page_out(&self, _machine: MachineId, _is_urgent: bool) -> Result<u64, EngineError> {
         Ok(self.options.pages_out.into())
+    }
+
+    fn changed_bytes(&self, _machine: MachineId) -> u64 {
+        self.options.changed_bytes.unwrap_or(self.options.machine_bytes)
+    }
+
+    fn written_bytes(&self, _machine: MachineId) -> u64 {
+        self.options.machine_bytes
     }
 
     fn console(&self, machine: MachineId) -> Result<(Vec<u8>, u64), EngineError> {

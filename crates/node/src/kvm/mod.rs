@@ -386,8 +386,12 @@ impl Machines for KvmEngine {
         space.map_or(0, |space| space.f_bavail.saturating_mul(space.f_frsize).saturating_sub(self.disks.reserve_bytes))
     }
 
-    fn paged_out_bytes(&self, machine: MachineId) -> u64 {
-        self.running(machine).map_or(0, |running| running.jailed.paged_out_bytes())
+    fn changed_bytes(&self, machine: MachineId) -> u64 {
+        self.running(machine).map_or(0, |running| running.jailed.changed_bytes())
+    }
+
+    fn written_bytes(&self, machine: MachineId) -> u64 {
+        self.running(machine).map_or(0, |running| running.jailed.written_bytes())
     }
 
     fn mapped_bytes(&self, machine: MachineId) -> u64 {

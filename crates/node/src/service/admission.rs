@@ -28,7 +28,7 @@ impl Service {
             ForkFrom::Guest(_, class) => class.memory().bytes() / 4,
             ForkFrom::Machine(id) => {
                 self.machines.registry.running_machine(*id)?;
-                self.machines.measured_bytes(*id)
+                self.machines.changed_bytes(*id)
             }
             ForkFrom::Template(_) | ForkFrom::Image(_) | ForkFrom::Remote { .. } => 0,
         };
@@ -57,7 +57,7 @@ impl Service {
     /// # Errors
     /// [`NodeError::Engine`] of kind [`ErrorKind::Exhausted`] if it does not fit.
     pub fn admit_snapshot(&self, id: MachineId) -> Result<(), NodeError> {
-        self.machines.check_room("the snapshot", self.machines.measured_bytes(id))
+        self.machines.check_room("the snapshot", self.machines.changed_bytes(id))
     }
 
     /// Checks that the node is within its memory limit before it loads a saved image, whose memory is read on demand.

@@ -362,14 +362,15 @@ impl Machines {
         }
     }
 
-    /// Returns the most memory in bytes that the image of a machine's branch needs: its last measured private memory, what is
-    /// paged out, and what it has mapped from the disk cache.
+    /// Returns the most memory in bytes that a machine's next freeze adds on this node.
     #[must_use]
-    pub fn measured_bytes(&self, id: MachineId) -> u64 {
-        let private_bytes = self.accounts().machines.get(&id).map_or(0, |machine| machine.bytes);
-        let ram_bytes = self.known(id).map_or(0, |machine| machine.class.memory().bytes());
-        // A page that was written again after its page-out is in both places.
-        let other_bytes = self.engine.paged_out_bytes(id) + self.engine.mapped_bytes(id);
-        private_bytes + other_bytes.min(ram_bytes.saturating_sub(private_bytes))
+    pub fn changed_bytes(&self, id: MachineId) -> u64 {
+        self.engine.changed_bytes(id)
+    }
+
+    /// Returns the memory in bytes that a machine needs on another node, beyond the image that it was forked from.
+    #[must_use]
+    pub fn written_bytes(&self, id: MachineId) -> u64 {
+        self.engine.written_bytes(id)
     }
 }

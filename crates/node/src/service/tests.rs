@@ -92,6 +92,18 @@ fn machines_that_grow_past_the_memory_limit_are_killed_with_a_reason() {
 }
 
 #[test]
+fn branch_needs_room_only_for_what_has_changed() {
+    let (service, _data) = service("machine_mib=40,changed_mib=2");
+    let parent = first_child(&fork(&service, probe(), 1).unwrap());
+    service.machines().limit_memory(64 << 20);
+    service.machines().measure();
+
+    service.admit_snapshot(parent).unwrap();
+    assert_eq!(service.machines().written_bytes(parent), 40 << 20, "another node needs all of it");
+    fork(&service, ForkFrom::Machine(parent), 1).unwrap();
+}
+
+#[test]
 fn paging_out_one_machine_does_not_lift_the_limit_for_the_others() {
     let (service, _data) = service("machine_mib=40,pages_out=1");
     let idle = fork(&service, probe(), 10).unwrap().children.iter().map(|child| child.id).max().unwrap();
