@@ -12,7 +12,7 @@ pub(crate) struct About {
     pub(crate) pattern_pages: Option<u64>,
     /// Whether the holder understands [`pages::wire::Request::Patches`].
     pub(crate) sends_patches: bool,
-    /// Earlier branches of the same machine that the reader has opened, and against which the holder can make patches.
+    /// Earlier branches of the same machine that the reader has opened. The holder makes patches against those that it has.
     pub(crate) related: Vec<Digest>,
 }
 

@@ -65,6 +65,11 @@ pub(crate) trait Catalogue: Send + Sync {
     /// Returns a tenant's image if it is on this node and has been hashed.
     fn find(&self, tenant: &Tenant, image: Digest) -> Option<Offered>;
 
+    /// Like [`Self::find`], for the base of patches, which may have been removed.
+    fn find_base(&self, tenant: &Tenant, image: Digest) -> Option<Offered> {
+        self.find(tenant, image)
+    }
+
     /// Returns a tenant's image if it has a name in the store. Blocks.
     fn find_stored(&self, _tenant: &Tenant, _image: Digest) -> Option<Offered> {
         None
@@ -206,7 +211,6 @@ impl ImageServer {
         let head = manifest.head().encode().map_err(|error| Refusal::new(RefusalCode::Failed, error))?;
         let mut related = self.lock().sent.before(peer.node, offered.origin);
         related.truncate(RELATED_MAX);
-        related.retain(|other| self.catalogue.find(tenant, *other).is_some());
         let about = About { pattern_pages: offered.pattern_pages, sends_patches: true, related };
         let about = Blob::new(about.encode()).expect("metadata fits into a blob");
         let is_complete = offered.content.arriving().is_none();
@@ -335,7 +339,7 @@ impl ImageStore for ImageServer {
         if !manifest.head().parents.contains(&base) && !self.lock().sent.before(peer.node, offered.origin).contains(&base) {
             return None;
         }
-        let Content::Open(base) = self.catalogue.find(&offered.tenant, base)?.content else { return None };
+        let Content::Open(base) = self.catalogue.find_base(&offered.tenant, base)?.content else { return None };
         Some(Box::new(move |id| base.resident_extent(usize::from(id.region), id.extent)))
     }
 

@@ -9,7 +9,7 @@ use types::{Digest, ImageId, MachineId, NodeId};
 
 /// Number of branches that are remembered for each node, and for how long.
 const BRANCHES_MAX: usize = 1024;
-const RETENTION: Duration = Duration::from_mins(10);
+const RETENTION: Duration = Duration::from_hours(24);
 
 /// A machine, and the local ID of a branch of it. These IDs grow with time.
 pub(crate) type Origin = (MachineId, ImageId);
