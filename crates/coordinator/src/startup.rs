@@ -9,6 +9,7 @@ use futures_util::future::BoxFuture;
 use identity::{Identity, Trust};
 use jobs::JobRunner;
 use jobs::outputs::{Store, StoreError};
+use machines::locator::Locator;
 use machines::moves::Moves;
 use machines::pause::Pauses;
 use machines::shutdown::Shutdown;
@@ -117,6 +118,7 @@ impl Services {
         supervise("machines paused at shutdown", &self.shutdown, Shutdown::resume_preserved);
         supervise("events", &self.events, Events::record_changes);
         supervise("unused images", &self.images, Images::free_unused_images);
+        supervise("parents of retained branches", &self.locator, Locator::watch_remote_parents);
         supervise("reports of machines", &self.local, directory::report_machines);
         supervise("lost machines", &self.local, directory::record_losses);
         serve();

@@ -38,6 +38,10 @@ const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Polling interval for a machine that is being paused or resumed.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Minimum interval between two checks of the parents of retained branches, and the time that each parent adds to it.
+const PARENTS_INTERVAL: Duration = Duration::from_secs(1);
+const INTERVAL_PER_PARENT: Duration = Duration::from_millis(20);
+
 /// Maximum number of lookups in progress on each other node, and of connections being opened to agents on this node. In a burst
 /// of clients the others wait their turn, instead of timing out or overflowing the node's queue.
 const CONCURRENT_REQUESTS_MAX: usize = 32;
@@ -180,6 +184,37 @@ impl Locator {
             }
         }
         last_error.map_or(Ok(None), Err)
+    }
+
+    /// Frees the branches that this node retains for machines that no other node runs any more, until the runtime shuts down.
+    pub async fn watch_remote_parents(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(PARENTS_INTERVAL).await;
+            let parents = self.local.service().images().remote_parents();
+            for parent in parents {
+                if !self.runs_elsewhere(parent).await {
+                    // This fails only if the node is stopping.
+                    let _ = self.local.run_unlimited(move |service| service.images().end_series(parent)).await;
+                }
+                tokio::time::sleep(INTERVAL_PER_PARENT).await;
+            }
+        }
+    }
+
+    /// Returns whether a machine's likely node or the directory confirms that it runs on another node.
+    async fn runs_elsewhere(&self, id: MachineId) -> bool {
+        let Ok(member) = self.local.member() else { return false };
+        let short = ShortId::from(*id.as_uuid());
+        if let Some(node) = member.likely_node(&short)
+            && self.describe_on(node, id).await.is_ok_and(|records| !records.is_empty())
+        {
+            return true;
+        }
+
+        let listed = member.listed_nodes(ShortId::last_digits_of(id.as_uuid())).await;
+        let Some(node) = listed.into_iter().find(|node| *node != member.node()) else { return false };
+        member.remember_location(&short, node);
+        true
     }
 
     /// Asks another node for a machine.

@@ -146,8 +146,8 @@ impl Moves {
         }
     }
 
-    /// Returns a few nodes with room for a machine, those that have its volumes or else its template first. If it `may_wait`,
-    /// nodes whose room is held by tasks follow.
+    /// Returns a few nodes with room for a machine, first those that have its volumes, then its last branch, then its
+    /// template. If it `may_wait`, nodes whose room is held by tasks follow.
     fn destinations(&self, state: &State, machine: &Machine, may_wait: bool) -> Vec<NodeId> {
         let headrooms = Headroom::of_nodes(state);
         let availability = |node: NodeId| headrooms[&node].availability(self.needs(state, machine, node));
@@ -162,6 +162,9 @@ impl Moves {
         let digest = machine.history.events.first().and_then(|event| event.source.as_ref()?.parse().ok());
         let template = digest.map(|digest| ImageKey { tenant: machine.tenant.clone(), digest });
         let mut nodes = Catalog::of(state).nodes_for_machine(machine.forked.id, &excluded, template.as_ref());
+        let readers = self.local.service().images().readers_of(machine.forked.id);
+        nodes.sort_by_key(|node| !readers.contains(node));
+
         let volumes = &state.volumes;
         let written = volumes.named.values().filter(|volume| volume.writer.is_some_and(|of| of.machine == machine.forked.id));
         let versions: Vec<_> =

@@ -7,7 +7,7 @@ mod facts;
 pub mod named;
 mod saved;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::os::unix::net::UnixStream;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
@@ -252,8 +252,8 @@ pub trait Images: Send + Sync + 'static {
         None
     }
 
-    /// Frees up to `bytes` of memory by closing stored images that no machine uses. With `is_urgent`, also closes images that
-    /// were used a moment ago, and evicts extents that running machines can read again.
+    /// Frees up to `bytes` of memory by closing stored images that no machine uses, and all retained images. With
+    /// `is_urgent`, also closes images that were used a moment ago, and evicts extents that running machines can read again.
     fn release_memory(&self, _bytes: u64, _is_urgent: bool) {}
 
     /// Returns an image's metadata.
@@ -273,6 +273,18 @@ pub trait Images: Send + Sync + 'static {
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::UnknownImage`].
     fn forget(&self, image: ImageId) -> Result<(), EngineError>;
+
+    /// Removes an image, but keeps and completes its memory as a base for later branches. Other nodes can no longer open it.
+    /// The engine frees it as soon as memory is short, also in [`Self::release_memory`].
+    ///
+    /// # Errors
+    /// As [`Self::forget`].
+    fn retain(&self, image: ImageId) -> Result<(), EngineError> {
+        self.forget(image)
+    }
+
+    /// Frees the images that [`Self::retain`] has kept, except for `wanted`.
+    fn release_retained(&self, _wanted: &HashSet<ImageId>) {}
 }
 
 /// The backend that runs machines on one host.

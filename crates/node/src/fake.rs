@@ -4,7 +4,7 @@
 mod guest;
 mod saved;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::str::FromStr;
@@ -80,6 +80,8 @@ struct State {
     machines: HashMap<MachineId, (ImageId, Option<Ended>)>,
     images: HashMap<ImageId, ImageFacts>,
     opened: HashMap<ImageId, Opened>,
+    /// The images that have been removed, and are kept as bases.
+    retained: HashSet<ImageId>,
     /// The images that have a digest.
     stored: HashMap<ImageId, Arc<StoredImage>>,
     exit_sender: Sender<(MachineId, Ended)>,
@@ -149,6 +151,7 @@ impl FakeEngine {
             machines: HashMap::new(),
             images: HashMap::new(),
             opened: HashMap::new(),
+            retained: HashSet::new(),
             stored: HashMap::new(),
             exit_sender,
             stopped: false,
@@ -357,7 +360,9 @@ impl Images for FakeEngine {
     }
 
     fn open(&self, spec: &OpenSpec) -> Result<ImageFacts, EngineError> {
-        if let Some(known) = self.lock().find(spec) {
+        let known = self.lock().find(spec);
+        if let Some(known) = known {
+            self.lock().retained.remove(&known.id);
             return Ok(known);
         }
         let stored = self.fetch(spec)?;
@@ -411,6 +416,24 @@ impl Images for FakeEngine {
         let mut state = self.lock();
         state.stored.remove(&image);
         state.images.remove(&image).map(|_| ()).ok_or_else(|| unknown_image(&image))
+    }
+
+    fn retain(&self, image: ImageId) -> Result<(), EngineError> {
+        self.image(image)?;
+        self.lock().retained.insert(image);
+        Ok(())
+    }
+
+    fn release_retained(&self, wanted: &HashSet<ImageId>) {
+        let State { images, retained, stored, .. } = &mut *self.lock();
+        for id in retained.extract_if(|id| !wanted.contains(id)) {
+            images.remove(&id);
+            stored.remove(&id);
+        }
+    }
+
+    fn release_memory(&self, _bytes: u64, _is_urgent: bool) {
+        self.release_retained(&HashSet::new());
     }
 }
 

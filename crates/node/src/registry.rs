@@ -14,6 +14,7 @@ mod entries;
 mod guard;
 mod lifetimes;
 mod rename;
+mod series;
 mod steps;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -35,6 +36,7 @@ pub use accounts::{Metered, Totals, visible_labels};
 use api::ShortId;
 pub use entries::{Exit, Image, Machine, Origin};
 pub use guard::MachineGuard;
+pub(crate) use series::Series;
 
 /// Maximum number of ended machines that are remembered.
 pub const ENDED_MAX: usize = 10_000;
@@ -52,6 +54,8 @@ struct Inner {
     // Ordered by ID, and therefore by age, since IDs begin with a timestamp.
     machines: BTreeMap<MachineId, Machine>,
     images: BTreeMap<ImageId, Image>,
+    /// The images of each series, by the ID of their state. They may have been removed from `images`.
+    series: BTreeMap<Series, BTreeMap<Uuid, ImageId>>,
     starting: HashMap<MachineId, Option<Ended>>,
     ended: VecDeque<MachineId>,
     running: usize,
@@ -341,6 +345,11 @@ impl Registry {
     #[must_use]
     pub(crate) fn images_where(&self, is_wanted: impl Fn(&Image) -> bool) -> Vec<Image> {
         self.lock().images.values().filter(|image| is_wanted(image)).cloned().collect()
+    }
+
+    /// Returns the IDs of the images that `is_wanted` accepts, oldest first.
+    pub(crate) fn image_ids(&self, is_wanted: impl Fn(&Image) -> bool) -> Vec<ImageId> {
+        self.lock().images.values().filter(|image| is_wanted(image)).map(|image| image.facts.id).collect()
     }
 
     /// Returns the number of running machines that are not job tasks, their vCPUs, and the bytes of memory reserved for them.

@@ -108,6 +108,7 @@ impl Images {
                     member.claims.contains(key) || is_held && !(is_disk_short && catalog.is_spare(key, own))
                 };
                 let is_short = is_disk_short || service.machines().memory_use().is_tight();
+                service.images().trim_series();
                 service.images().free_unused(
                     Instant::now().into_std(),
                     if is_short { SHORTAGE_GRACE } else { UNNEEDED_TIMEOUT },

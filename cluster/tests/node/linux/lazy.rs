@@ -181,8 +181,15 @@ fn real_later_branches_of_one_machine_take_only_what_has_changed_since() {
         assert_eq!(sh(node, &child, "cat /dev/shm/* | md5sum"), sum);
         let image = || other.http("GET", &format!("/v1/images/{digest}"), b"").json();
         in_time("the branch has arrived", || image()["residency"]["is_settled"] == true);
-        node.json(&["kill", &child]);
         let image = image();
+        node.json(&["kill", &child]);
+
+        // The clients remove the image on both nodes.
+        for holder in [other, node] {
+            let path = format!("/v1/images/{digest}");
+            holder.http("DELETE", &path, b"");
+            holder.http("GET", &path, b"").refused(404, "UNKNOWN_IMAGE");
+        }
         [&image["residency"]["wire_bytes"], &image["own_bytes"], &image["stored_bytes"]].map(|of| of.as_u64().unwrap())
     };
     let [parent, stranger] = [(); 2].map(|()| only_child(&node.json(&["fork", BASE.name, "--on", "node-0"])));

@@ -146,6 +146,9 @@ impl Forks {
                     self.local.member()?.lend(node, image);
                     self.start_on_other(caller, &state, node, &request).await
                 };
+                if result.is_ok() {
+                    self.local.service().accept(&offer, node);
+                }
                 Break(self.close_offer(offer, result).await?)
             }
             Route::Peer(address) => {

@@ -1,5 +1,6 @@
 //! The engine's images: creating them, and opening stored ones for a fork.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -31,13 +32,13 @@ impl KvmEngine {
         self.lock().images.get(&image).cloned().ok_or_else(|| unknown_image(image))
     }
 
-    /// Adds an image to the table, unless it is there already.
+    /// Adds an image to the table, unless it is there already. A retained image becomes an ordinary one again.
     pub(super) fn keep(&self, known: KnownImage) -> Result<ImageFacts, EngineError> {
         let facts = known.facts()?;
         if let (Some(hasher), Some(image)) = (&self.hasher, &known.open) {
             hasher.hash(image);
         }
-        self.lock().images.entry(facts.id).or_insert(known);
+        self.lock().images.entry(facts.id).or_insert(known).is_retained = false;
         Ok(facts)
     }
 
@@ -175,6 +176,7 @@ impl Images for KvmEngine {
 
     fn release_memory(&self, bytes: u64, is_urgent: bool) {
         self.spares.clear();
+        self.cache.release_all_retained();
         let freed = self.cache.release(bytes, if is_urgent { Duration::ZERO } else { SHORT_IDLE });
         if is_urgent && freed < bytes {
             self.pager.handle().evict(bytes - freed);
@@ -198,5 +200,23 @@ impl Images for KvmEngine {
         let removed = self.lock().images.remove(&image);
         self.spares.remove(image);
         removed.map(drop).ok_or_else(|| unknown_image(image))
+    }
+
+    fn retain(&self, image: ImageId) -> Result<(), EngineError> {
+        // A retained image must not keep its data in the store.
+        let mut state = self.lock();
+        let Some(known) = state.images.get_mut(&image).filter(|known| known.stored.is_none()) else {
+            drop(state);
+            return self.forget(image);
+        };
+        known.is_retained = true;
+        drop(state);
+
+        self.spares.remove(image);
+        Ok(())
+    }
+
+    fn release_retained(&self, wanted: &HashSet<ImageId>) {
+        self.cache.release_retained(wanted);
     }
 }

@@ -94,6 +94,7 @@ fn close_idle_images(stop: &Stop, cache: &Cache, idle_timeout: Duration) {
         cache.store_remote_copies(if short_bytes > 0 { COLLECT_INTERVAL.min(idle_timeout) } else { idle_timeout * 2 });
         cache.release(u64::MAX, idle_timeout);
         if short_bytes > 0 {
+            cache.release_all_retained();
             cache.release(short_bytes, CHECK_INTERVAL);
         }
         metrics::store(cache.store.used_bytes(), cache.store.corrupt_records());

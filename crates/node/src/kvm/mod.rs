@@ -188,6 +188,7 @@ impl KvmEngine {
             return Ok(());
         }
         self.spares.clear();
+        self.cache.release_all_retained();
         self.cache.release(needed - available, Duration::ZERO);
         let available = vm::host::available_memory().unwrap_or(u64::MAX);
         if needed <= available {

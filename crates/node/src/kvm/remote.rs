@@ -40,10 +40,13 @@ impl ImageTable {
 
 impl Catalogue for ImageTable {
     fn find(&self, tenant: &Tenant, image: Digest) -> Option<Offered> {
-        let KnownImage { id, machine, open, stored, pattern_pages, .. } =
-            self.lock().best_copy(tenant, image, Fitness::Arriving)?;
-        let content = open.map(Content::Open).or_else(|| Some(Content::Stored(stored?.reopen())))?;
-        Some(Offered { tenant: tenant.clone(), content, pattern_pages, origin: machine.map(|machine| (machine, id)) })
+        let known = self.lock().best_copy(tenant, image, Fitness::Arriving)?;
+        offered(known)
+    }
+
+    fn find_base(&self, tenant: &Tenant, image: Digest) -> Option<Offered> {
+        let retained = self.lock().retained_copy(tenant, image);
+        retained.and_then(offered).or_else(|| self.find(tenant, image))
     }
 
     fn find_stored(&self, tenant: &Tenant, image: Digest) -> Option<Offered> {
@@ -58,6 +61,12 @@ impl Catalogue for ImageTable {
     }
 }
 
+fn offered(known: KnownImage) -> Option<Offered> {
+    let KnownImage { id, tenant, machine, open, stored, pattern_pages, .. } = known;
+    let content = open.map(Content::Open).or_else(|| Some(Content::Stored(stored?.reopen())))?;
+    Some(Offered { tenant, content, pattern_pages, origin: machine.map(|machine| (machine, id)) })
+}
+
 impl Library for ImageTable {
     fn images(&self, tenant: &Tenant) -> Vec<Arc<Image>> {
         let state = self.lock();
@@ -66,7 +75,9 @@ impl Library for ImageTable {
     }
 
     fn whole(&self, (tenant, digest): &Key) -> Option<Arc<Image>> {
-        self.lock().best_copy(tenant, *digest, Fitness::Whole)?.open.filter(|image| image.unsettled().is_none())
+        let state = self.lock();
+        let known = state.retained_copy(tenant, *digest).or_else(|| state.best_copy(tenant, *digest, Fitness::Whole))?;
+        known.open.filter(|image| image.unsettled().is_none())
     }
 
     fn stored(&self, (tenant, digest): &Key) -> Option<Arc<StoredImage>> {
@@ -120,7 +131,12 @@ impl KvmEngine {
         {
             return self.keep_stored(&stored, &spec.image);
         }
-        let opened = self.pager.handle().open(spec.clone())?;
+        let opened = match self.pager.handle().open(spec.clone()) {
+            Err(EngineError { kind: ErrorKind::Exhausted, .. }) if self.cache.release_all_retained() => {
+                self.pager.handle().open(spec.clone())?
+            }
+            opened => opened?,
+        };
         self.keep(KnownImage::new(opened.image, spec.tenant.clone(), opened.about.pattern_pages))
     }
 

@@ -7,8 +7,10 @@
 //!    └──────────────────────────────┴──── idle, or memory is short ────┘
 //! ```
 //!
-//! An image that is not in the store, such as a branch, stays open until it is removed.
+//! An image that is not in the store, such as a branch, stays open until it is removed. A *retained* one has been removed, and
+//! serves only as the base of later branches.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -36,6 +38,8 @@ pub(super) struct KnownImage {
     pub(super) open: Option<Arc<Image>>,
     /// The image in the store. Use it through [`StoredImage::reopen`], so that a closed image keeps no hash pages in memory.
     pub(super) stored: Option<Arc<StoredImage>>,
+    /// Whether the image has been removed, and is kept only as a base.
+    pub(super) is_retained: bool,
     /// Number of children that were forked since the image was opened.
     pub(super) children: u64,
     /// Time at which the image was last seen in use.
@@ -59,6 +63,7 @@ impl KnownImage {
             machine: None,
             pattern_pages,
             stored: None,
+            is_retained: false,
             children: 0,
             used: Instant::now(),
             class: image.class(),
@@ -81,6 +86,7 @@ impl KnownImage {
             pattern_pages: None,
             open: None,
             stored: Some(stored.reopen()),
+            is_retained: false,
             children: 0,
             used: Instant::now(),
             class,
@@ -138,7 +144,15 @@ impl State {
     /// Returns the best copy of an image, if its fitness is at least `least`. Of equal copies, an open one is best.
     pub(super) fn best_copy(&self, tenant: &Tenant, digest: Digest, least: Fitness) -> Option<KnownImage> {
         let copies = self.images.values().filter(|known| known.digest() == Some(digest) && known.tenant == *tenant);
+        let copies = copies.filter(|known| !known.is_retained);
         copies.max_by_key(|known| (known.fitness(), known.open.is_some())).filter(|known| known.fitness() >= least).cloned()
+    }
+
+    /// Returns a retained copy of an image that is fully resident.
+    pub(super) fn retained_copy(&self, tenant: &Tenant, digest: Digest) -> Option<KnownImage> {
+        let is_copy = |known: &&KnownImage| known.is_retained && known.digest() == Some(digest) && known.tenant == *tenant;
+        let is_resident = |known: &&KnownImage| known.open.as_ref().is_some_and(|image| image.unsettled().is_none());
+        self.images.values().filter(is_copy).find(is_resident).cloned()
     }
 
     /// Returns the nearest ancestor of an image that is fully resident, whose memory the image can share.
@@ -171,7 +185,8 @@ pub(super) struct Cache {
 impl Cache {
     /// Returns the open images that have been unused for at least `idle`, least recently used first.
     fn unused(state: &mut State, idle: Duration) -> Vec<ImageId> {
-        let open = state.images.values().filter_map(|known| Some((known.id, state.is_in_use(known.open.as_ref()?))));
+        let listed = state.images.values().filter(|known| !known.is_retained);
+        let open = listed.filter_map(|known| Some((known.id, state.is_in_use(known.open.as_ref()?))));
         let mut unused = Vec::new();
         for (id, is_in_use) in open.collect::<Vec<_>>() {
             let Some(known) = state.images.get_mut(&id) else { continue };
@@ -183,6 +198,26 @@ impl Cache {
         }
         unused.sort_unstable();
         unused.into_iter().map(|(_, id)| id).collect()
+    }
+
+    /// Frees the retained images, except for `wanted`. Returns whether there were any.
+    pub(super) fn release_retained(&self, wanted: &HashSet<ImageId>) -> bool {
+        let mut state = self.state.lock();
+        let released: Vec<_> = state.images.extract_if(|id, known| known.is_retained && !wanted.contains(id)).collect();
+        drop(state);
+        if released.is_empty() {
+            return false;
+        }
+
+        tracing::debug!(images = released.len(), "freed retained branches");
+        drop(released);
+        self.pager.sweep();
+        true
+    }
+
+    /// Frees all retained images when memory is short. They share layers, so freeing only some may free nothing.
+    pub(super) fn release_all_retained(&self) -> bool {
+        self.release_retained(&HashSet::new())
     }
 
     /// Closes stored images that have been unused for at least `idle`, until `bytes` are freed. Returns the bytes freed.

@@ -47,8 +47,7 @@ impl Service {
         let all_bytes = accounts.arrivals.iter().filter_map(Weak::upgrade).fold(0, |sum: u64, of| sum.saturating_add(*of));
         drop(accounts);
         // An earlier arrival may have ended since the last measurement.
-        let image_bytes = self.machines.bytes_of_images(|_| true);
-        self.machines.accounts().image_bytes = image_bytes;
+        self.machines.measure_images();
         self.machines.check_room("the move", all_bytes).map(|()| arriving)
     }
 

@@ -116,6 +116,8 @@ impl Service {
             Ok((children, failures)) => {
                 if spec.settings.is_inspection() && spec.from.makes_an_image() {
                     self.discard_image(&image);
+                } else {
+                    self.images.record_fork(&image, spec);
                 }
                 Ok(ForkReport { image, freeze, children, failures, began, image_after })
             }

@@ -303,12 +303,17 @@ impl Images {
         self.registry.add_image(image)
     }
 
-    /// Removes an image from memory. Its children keep running, and its file stays in the store.
+    /// Removes an image from memory. Its children keep running, and its file stays in the store. The last branch of a series is
+    /// retained.
     ///
     /// # Errors
     /// [`NodeError`] if the engine does not know the image.
     pub fn forget_image(&self, id: ImageId) -> Result<(), NodeError> {
-        self.engine.forget(id)?;
+        if self.registry.is_in_series(id) {
+            self.engine.retain(id)?;
+        } else {
+            self.engine.forget(id)?;
+        }
         self.registry.remove_image(id);
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Enforces the node's memory limit (`--machine-memory`). A thread measures the memory of machines and images. When memory is
-//! short, stored images are closed and [idle machines](super::idle) are paged out. Only then are requests rejected, and machines
-//! are killed last.
+//! short, retained branches are freed, stored images are closed and [idle machines](super::idle) are paged out. Only then are
+//! requests rejected, and machines are killed last.
 //!
 //! The limit is not a cgroup limit, for three reasons: images are charged to the node or to workers that have exited, many
 //! hosts give a node no cgroups, and the kernel would choose its own victims, including idle workers and machines being paused.
@@ -14,14 +14,13 @@ use agent::protocol::ToAgent;
 use control::catalog::Kind;
 use control::place::Load;
 use parking_lot::MutexGuard;
-use types::{ImageId, MachineId, Reason};
+use types::{MachineId, Reason};
 use vm::class::Devices;
 
 use super::machines::Machines;
 use crate::engine::{Ended, EngineError, RESERVE_BYTES};
 use crate::error::NodeError;
 use crate::guest::blocking::BlockingClient;
-use crate::registry::Image;
 
 const DROP_CACHES_TIMEOUT: Duration = Duration::from_secs(10);
 /// Assumed growth rate of memory use. The next measurement is due when usage would reach the limit at this rate.
@@ -48,7 +47,9 @@ pub(super) struct Accounts {
     pub(super) machine_bytes: u64,
     task_bytes: u64,
     unclaimed_bytes: u64,
-    pub(super) image_bytes: u64,
+    image_bytes: u64,
+    /// The part of `image_bytes` that only retained branches of other nodes' machines use. Placement counts it as free.
+    retained_bytes: u64,
     /// Bytes that the cluster state has reserved on this node for tasks and images.
     placed_bytes: u64,
     was_over_limit: bool,
@@ -122,7 +123,8 @@ impl Accounts {
     /// Returns the measured bytes that are reserved neither by a machine's claim nor in the cluster state. The value is rounded
     /// up to six significant bits so that it rarely changes, because each change adds an entry to the Raft log.
     pub(super) fn uncounted_bytes(&self) -> u64 {
-        let bytes = self.unclaimed_bytes + (self.task_bytes + self.image_bytes).saturating_sub(self.placed_bytes);
+        let image_bytes = self.image_bytes - self.retained_bytes;
+        let bytes = self.unclaimed_bytes + (self.task_bytes + image_bytes).saturating_sub(self.placed_bytes);
         bytes.next_multiple_of((bytes.next_power_of_two() / 64).max(1 << 20))
     }
 
@@ -214,19 +216,26 @@ impl Machines {
         if is_paging_out { idle } else { until_full.clamp(INTERVAL_MIN, INTERVAL_MAX).max(idle) }
     }
 
-    /// Frees the memory of stored images, if memory is tight or would be with `more_bytes`.
+    /// Frees the memory of retained and stored images, if memory is tight or would be with `more_bytes`.
     pub(super) fn release_images(&self, more_bytes: u64) {
         let MemoryUse { used_bytes, limit_bytes: Some(limit_bytes) } = self.memory_use() else { return };
         let wanted = MemoryUse { used_bytes: used_bytes.saturating_add(more_bytes), limit_bytes: Some(limit_bytes) };
         if !wanted.is_tight() {
             return;
         }
+
         self.engine.release_memory(wanted.used_bytes - (limit_bytes - limit_bytes / 4), false);
-        self.accounts().image_bytes = self.bytes_of_images(|_| true);
+        if self.registry.removed_branches().is_empty() {
+            self.measure_images();
+        } else {
+            // The layers that a parent has shared with a retained branch now count as its own.
+            self.measure();
+        }
+
         let excess_bytes = self.memory_use().used_bytes.saturating_add(more_bytes).saturating_sub(limit_bytes);
         if excess_bytes > 0 {
             self.engine.release_memory(excess_bytes, true);
-            self.accounts().image_bytes = self.bytes_of_images(|_| true);
+            self.measure_images();
         }
     }
 
@@ -314,11 +323,10 @@ impl Machines {
         if pageable_bytes > 0 && pageable_bytes > self.engine.page_out_room_bytes() {
             pageable.clear();
         }
-        let image_bytes = self.bytes_of_images(|_| true);
+        self.measure_images();
         let mut accounts = self.accounts();
         accounts.machines.clear();
         (accounts.machine_bytes, accounts.task_bytes, accounts.unclaimed_bytes) = (0, 0, 0);
-        accounts.image_bytes = image_bytes;
         // List the machines while holding the `accounts` lock, so that a machine that has just ended is not added back.
         for (id, claim_bytes, is_task) in self.registry.claims() {
             let bytes = used.get(&id).map_or(0, |(bytes, _)| *bytes);
@@ -326,18 +334,32 @@ impl Machines {
         }
     }
 
-    /// Returns the resident bytes of the images that `is_counted` selects, together with the images of running machines.
-    pub(super) fn bytes_of_images(&self, is_counted: impl Fn(&Image) -> bool) -> u64 {
-        let images = self.registry.images();
-        let ids: Vec<ImageId> = images.iter().filter(|image| is_counted(image)).map(|image| image.facts.id).collect();
-        self.engine.resident_bytes(&ids)
+    /// Measures the memory of all images, including retained ones.
+    pub(super) fn measure_images(&self) {
+        let mut ids = self.registry.image_ids(|_| true);
+        let mut fetched = Vec::new();
+        for (series, image) in self.registry.removed_branches() {
+            // A branch that was sent shares its layers with its parent, so placement must count them.
+            if series.reader.is_some() {
+                ids.push(image);
+            } else {
+                fetched.push(image);
+            }
+        }
+
+        let needed_bytes = self.engine.resident_bytes(&ids);
+        let image_bytes = if fetched.is_empty() { needed_bytes } else { self.engine.resident_bytes(&[ids, fetched].concat()) };
+
+        let mut accounts = self.accounts();
+        accounts.image_bytes = image_bytes;
+        accounts.retained_bytes = image_bytes.saturating_sub(needed_bytes);
     }
 
     /// Returns the memory in use, excluding temporary images that are being saved or transferred or are about to be freed. Such
     /// images must not cause machines to be killed.
     fn lasting_bytes(&self) -> u64 {
-        let image_bytes =
-            self.bytes_of_images(|image| image.name.as_ref().is_some_and(|name| Kind::of(&name.name) != Kind::Paused));
+        let ids = self.registry.image_ids(|image| image.name.as_ref().is_some_and(|name| Kind::of(&name.name) != Kind::Paused));
+        let image_bytes = self.engine.resident_bytes(&ids);
         image_bytes + self.accounts().machine_bytes
     }
 

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`images`], [`template`] | images in memory and in the store; names that point at them |
 //! | `replacement` | names in the store that pass to another image |
+//! | `retention` | how long the images of branches stay in memory |
 //! | [`damage`] | saved images whose files are corrupt |
 //! | [`machines`], [`children`] | existing machines; forking children of an image |
 //! | [`fork`], [`remote`] | fork, here and for other nodes |
@@ -32,6 +33,7 @@ mod parallel;
 pub mod pause;
 pub mod remote;
 mod replacement;
+mod retention;
 pub mod template;
 mod tenants;
 #[cfg(all(test, feature = "testing"))]

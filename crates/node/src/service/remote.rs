@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use types::Digest;
+use types::{Digest, NodeId};
 
 use super::fork::{check_image, check_numbers};
 use super::images::ImageView;
@@ -12,6 +12,7 @@ use crate::engine::Freeze;
 use crate::error::NodeError;
 use crate::network::Network;
 use crate::peers::HOLDERS_MAX;
+use crate::registry::Origin;
 
 /// An image that this node offers to another node, which will fork children from it.
 #[derive(Clone, Debug)]
@@ -62,6 +63,15 @@ impl Service {
                 }
                 Err(error)
             }
+        }
+    }
+
+    /// Records that a member of the cluster has forked children from an offer. Does not block.
+    pub fn accept(&self, offer: &Offer, reader: NodeId) {
+        if let Origin::Machine(parent) = offer.view.image.origin
+            && offer.is_new_image
+        {
+            self.images.record_sent(offer.view.image.facts.id, parent, reader);
         }
     }
 

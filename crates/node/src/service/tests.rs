@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use api::wire::{EventKind, Lifecycle};
 use futures_util::FutureExt;
-use types::{FullName, MachineId, MemorySize, Name, Reason};
+use types::{FullName, ImageId, MachineId, MemorySize, Name, NodeId, Reason};
+use uuid::Uuid;
 use vm::Class;
 
 use super::{ForkFrom, ForkReport, ForkSpec, Service};
@@ -13,7 +14,7 @@ use crate::engine::Guest;
 use crate::error::NodeError;
 use crate::fake::FakeEngine;
 use crate::lifecycle::Step;
-use crate::registry::{Exit, Origin};
+use crate::registry::{Exit, Image, Origin};
 use crate::settings::MachineSettings;
 
 fn service(options: &str) -> (Arc<Service>, tempfile::TempDir) {
@@ -35,6 +36,96 @@ fn fork(service: &Service, from: ForkFrom, count: u64) -> Result<ForkReport, Nod
 
 fn first_child(report: &ForkReport) -> MachineId {
     report.children[0].id
+}
+
+/// Branches a machine and kills the child. Returns the branch's image.
+fn killed_branch(service: &Service, parent: MachineId) -> Image {
+    let report = fork(service, ForkFrom::Machine(parent), 1).unwrap();
+    service.machines().kill_one(first_child(&report)).unwrap();
+    report.image
+}
+
+/// Records a branch as if it had come from another node, and removes it as a client does.
+fn retain_as_reader(service: &Service, image: &Image) -> ImageId {
+    let from = ForkFrom::Remote { image: types::Digest::of(b"branch"), holders: Vec::new() };
+    let mut settings = MachineSettings::default();
+    settings.inheritance.clone_from(&image.inheritance);
+    let spec = ForkSpec { from, count: 1, limit_bytes: None, verify: false, network: false, tenant: None, settings };
+    service.images().record_fork(image, &spec);
+    service.images().forget(&image.facts.id.to_string()).unwrap()
+}
+
+fn is_in_memory(service: &Service, image: ImageId) -> bool {
+    service.engine.image(image).is_ok()
+}
+
+#[test]
+fn reader_retains_the_last_removed_branch_until_its_parent_ends() {
+    let (service, _data) = service("");
+    let images = service.images();
+    let parent = first_child(&fork(&service, probe(), 1).unwrap());
+    let first = retain_as_reader(&service, &killed_branch(&service, parent));
+    images.trim_series();
+    assert!(is_in_memory(&service, first));
+    assert_eq!(service.counts().images, 1, "a removed image is not listed");
+    fork(&service, ForkFrom::Image(first.to_string()), 1).unwrap_err();
+
+    let second = retain_as_reader(&service, &killed_branch(&service, parent));
+    images.trim_series();
+    assert_eq!([first, second].map(|image| is_in_memory(&service, image)), [false, true]);
+    assert_eq!(Vec::from_iter(images.remote_parents()), [parent]);
+
+    images.end_series(parent);
+    assert!(!is_in_memory(&service, second) && images.remote_parents().is_empty());
+}
+
+#[test]
+fn source_retains_a_branch_until_the_next_is_read_or_its_parent_ends() {
+    let (service, _data) = service("");
+    let images = service.images();
+    let reader = NodeId::from_uuid(Uuid::nil());
+    let parent = first_child(&fork(&service, probe(), 1).unwrap());
+    let first = killed_branch(&service, parent).facts.id;
+    // The child uses the image as the reader's lease would.
+    let being_read = fork(&service, ForkFrom::Machine(parent), 1).unwrap();
+    let second = being_read.image.facts.id;
+    for image in [first, second] {
+        images.record_sent(image, parent, reader);
+        images.forget_image(image).unwrap();
+    }
+    let trim = || {
+        images.trim_series();
+        [first, second].map(|image| is_in_memory(&service, image))
+    };
+    assert_eq!(trim(), [true, true]);
+    assert_eq!(images.readers_of(parent), [reader]);
+
+    service.machines().kill_one(first_child(&being_read)).unwrap();
+    assert_eq!(trim(), [false, true]);
+
+    // During a rollback, no worker has the parent's ID.
+    let guard = service.machines().guard(parent).now_or_never().unwrap();
+    assert_eq!(service.leave(&guard), None);
+    assert_eq!(trim(), [false, true]);
+
+    drop(guard);
+    assert_eq!(trim(), [false, false]);
+    assert!(images.readers_of(parent).is_empty());
+}
+
+#[test]
+fn retained_branch_counts_as_memory_but_gives_way_to_a_request() {
+    let (service, _data) = service("machine_mib=1");
+    let machines = service.machines();
+    let parent = first_child(&fork(&service, probe(), 1).unwrap());
+    let retained = retain_as_reader(&service, &killed_branch(&service, parent));
+    machines.measure();
+    assert_eq!(machines.memory_use().used_bytes, 6 << 20, "the parent, its image and the branch");
+    assert_eq!(machines.accounts().uncounted_bytes(), 4 << 20, "placement ignores the branch");
+
+    machines.limit_memory(6 << 20);
+    service.admit_snapshot(parent).unwrap();
+    assert!(!is_in_memory(&service, retained) && machines.known(parent).unwrap().is_live());
 }
 
 #[test]
