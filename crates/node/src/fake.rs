@@ -57,6 +57,8 @@ pub struct FakeOptions {
     pub machine_bytes: u64,
     /// Bytes that each freeze is expected to add. The default is `machine_bytes`.
     pub changed_bytes: Option<u64>,
+    /// Size of each branch's own layer in bytes. The default is 1 MiB.
+    pub layer_bytes: Option<u64>,
     /// Whether all machines but the newest are busy. That one always has more memory to page out.
     pub pages_out: bool,
 }
@@ -126,6 +128,7 @@ impl FromStr for FakeOptions {
                 "settle_ms" => options.settle = Duration::from_millis(number),
                 "machine_mib" => options.machine_bytes = number << 20,
                 "changed_mib" => options.changed_bytes = Some(number << 20),
+                "layer_mib" => options.layer_bytes = Some(number << 20),
                 "pages_out" => options.pages_out = number != 0,
                 "in_software" => options.in_software = number != 0,
                 "loses_sources" => options.loses_sources = number != 0,
@@ -255,7 +258,7 @@ impl Machines for FakeEngine {
             id: ImageId::from_uuid(Uuid::now_v7()),
             digest: None,
             depth: base.depth + 1,
-            own_bytes: 1 << 20,
+            own_bytes: self.options.layer_bytes.unwrap_or(1 << 20),
             stored_bytes: base.stored_bytes + (1 << 20),
             ram_bytes: base.stored_bytes + (1 << 20),
             verifiable: false,

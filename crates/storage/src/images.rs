@@ -92,8 +92,8 @@ impl Images {
     }
 
     /// Frees images left over from forks and branches, until the runtime shuts down. Images that are registered with the
-    /// cluster are released by the leader. Only if the store is short of space does this node drop those that it merely caches;
-    /// the reconciler then reports them as gone.
+    /// cluster are released by the leader. This node itself drops only those of removed checkpoints and, if the store is short of
+    /// space, those that it merely caches; the reconciler then reports them as gone.
     pub async fn free_unused_images(self: Arc<Self>) {
         let Ok(member) = self.local.member() else { return };
         loop {
@@ -108,7 +108,15 @@ impl Images {
                     member.claims.contains(key) || is_held && !(is_disk_short && catalog.is_spare(key, own))
                 };
                 let is_short = is_disk_short || service.machines().memory_use().is_tight();
+
+                // The leader would release the copy of a removed checkpoint only after a minute.
+                let is_needed = |key: &ImageKey| {
+                    let image = state.images.get(key);
+                    member.claims.contains(key)
+                        || image.is_some_and(|image| image.unneeded.is_none() || image.readers_of(own).next().is_some())
+                };
                 service.images().trim_series();
+                service.images().free_leftovers(Instant::now().into_std(), is_needed)?;
                 service.images().free_unused(
                     Instant::now().into_std(),
                     if is_short { SHORTAGE_GRACE } else { UNNEEDED_TIMEOUT },

@@ -30,6 +30,16 @@ pub struct Images {
     pub(super) damaged: Mutex<BTreeMap<FullName, String>>,
     /// Unnamed images that are not in use, each with the time at which it was first found unused.
     unused: Mutex<HashMap<ImageId, Instant>>,
+    /// Images that are freed soon after their last user.
+    pub(super) leftovers: Mutex<HashMap<ImageId, Leftover>>,
+}
+
+/// An image that has served the operation for which it was created or opened.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Leftover {
+    /// Whether a caller was told of the image, and may fork it again.
+    pub(super) is_reusable: bool,
+    pub(super) unused_since: Option<Instant>,
 }
 
 /// A template that is being built.
@@ -93,6 +103,7 @@ impl Images {
             naming: Mutex::default(),
             damaged: Mutex::default(),
             unused: Mutex::default(),
+            leftovers: Mutex::default(),
         }
     }
 
@@ -233,7 +244,7 @@ impl Images {
     }
 
     /// Returns the images without a name and without machines that `is_selected` accepts.
-    fn unused_where(&self, is_selected: impl Fn(&Image, Option<&ImageKey>) -> bool) -> Vec<ImageId> {
+    pub(super) fn unused_where(&self, is_selected: impl Fn(&Image, Option<&ImageKey>) -> bool) -> Vec<ImageId> {
         let is_unused = |image: &Image| {
             let key = image.facts.digest.map(|digest| ImageKey { tenant: image.facts.tenant.clone(), digest });
             image.name.is_none() && !self.engine.is_in_use(image.facts.id) && is_selected(image, key.as_ref())
@@ -242,9 +253,10 @@ impl Images {
     }
 
     /// Resets an image's idle time after a fork. Otherwise [`Images::free_unused`] would miss children that start and exit
-    /// between two of its calls.
+    /// between two of its calls. The image is no longer a leftover.
     pub(super) fn mark_used(&self, image: ImageId) {
         self.unused.lock().remove(&image);
+        self.leftovers.lock().remove(&image);
     }
 
     /// Deletes a saved image.
@@ -315,6 +327,7 @@ impl Images {
             self.engine.forget(id)?;
         }
         self.registry.remove_image(id);
+        self.leftovers.lock().remove(&id);
         Ok(())
     }
 

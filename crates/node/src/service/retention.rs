@@ -2,28 +2,85 @@
 //!
 //! A branch to another node belongs to a [`Series`] on both nodes. When its image is removed, the engine *retains* the memory:
 //! the reader maps what is equal in the next branch, and the source sends only the pages that differ.
+//!
+//! An image becomes a [`Leftover`] once the fork that created or opened it has succeeded, and stops being one when it is forked
+//! again. Leftovers are freed soon after their last user. Other images wait for [`Images::free_unused`].
 
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, HashSet};
+use std::time::Instant;
 
 use api::wire::Inheritance;
+use control::state::ImageKey;
 use types::{ImageId, MachineId, NodeId};
 
 use super::fork::{ForkFrom, ForkSpec};
-use super::images::Images;
+use super::images::{Images, Leftover};
+use crate::error::NodeError;
 use crate::registry::{Image, Series};
+
+/// Limits on the unused branches that stay forkable: the memory that they add beside the one that was used last, and their number.
+const REUSABLE_BYTES_MAX: u64 = 32 << 20;
+const REUSABLE_IMAGES_MAX: usize = 16;
 
 impl Images {
     /// Records that a fork has started children of an image on this node.
     pub(super) fn record_fork(&self, image: &Image, spec: &ForkSpec) {
-        let inheritance = spec.settings.inheritance.as_deref().filter(|inheritance| !is_checkpoint(inheritance));
-        if let (ForkFrom::Remote { .. }, Some(Inheritance { parent, state, .. })) = (&spec.from, inheritance) {
-            self.registry.add_branch(Series { parent: *parent, reader: None }, *state, image.facts.id);
+        let id = image.facts.id;
+        let inheritance = spec.settings.inheritance.as_deref();
+        if spec.settings.was.is_some() || spec.settings.is_replacement || inheritance.is_some_and(is_checkpoint) {
+            self.add_leftover(id, false);
+            return;
+        }
+
+        match (&spec.from, inheritance) {
+            (ForkFrom::Machine(_), _) => self.add_leftover(id, true),
+            (ForkFrom::Remote { .. }, Some(Inheritance { parent, state, .. })) => {
+                self.add_leftover(id, true);
+                self.registry.add_branch(Series { parent: *parent, reader: None }, *state, id);
+            }
+            _ => {}
         }
     }
 
     /// Records that another node has started children of a new branch of `parent`.
     pub(super) fn record_sent(&self, image: ImageId, parent: MachineId, reader: NodeId) {
+        self.add_leftover(image, true);
         self.registry.add_branch(Series { parent, reader: Some(reader) }, *image.as_uuid(), image);
+    }
+
+    /// Removes the leftovers that have no name and no user, except for the last few branches and the images for which
+    /// `is_needed` returns true. Call this periodically.
+    ///
+    /// # Errors
+    /// [`NodeError`] for the first image that cannot be removed.
+    pub fn free_leftovers(&self, now: Instant, is_needed: impl Fn(&ImageKey) -> bool) -> Result<(), NodeError> {
+        let unused: HashSet<ImageId> = self.unused_where(|_, key| !key.is_some_and(&is_needed)).into_iter().collect();
+        let mut due = Vec::new();
+        let mut reusable = Vec::new();
+        for (id, leftover) in self.leftovers.lock().iter_mut() {
+            if !unused.contains(id) {
+                leftover.unused_since = None;
+            } else if leftover.is_reusable {
+                reusable.push((*leftover.unused_since.get_or_insert(now), *id));
+            } else {
+                due.push(*id);
+            }
+        }
+
+        reusable.sort_unstable_by_key(|entry| Reverse(*entry));
+        let reusable: Vec<ImageId> = reusable.into_iter().map(|(_, id)| id).collect();
+        due.extend_from_slice(&reusable[self.count_within_budget(&reusable)..]);
+
+        for id in due {
+            // A fork may have chosen the image meanwhile.
+            let leftover = self.leftovers.lock().remove(&id);
+            if leftover.is_some() {
+                self.forget_image(id)?;
+                tracing::debug!(image = %id, "freed a leftover image");
+            }
+        }
+        Ok(())
     }
 
     /// Returns the nodes that probably have an earlier branch of a machine of this node.
@@ -56,6 +113,29 @@ impl Images {
         }
 
         self.engine.release_retained(&self.registry.branches());
+    }
+
+    fn add_leftover(&self, image: ImageId, is_reusable: bool) {
+        self.leftovers.lock().insert(image, Leftover { is_reusable, unused_since: None });
+    }
+
+    /// Returns how many of these unused images may stay, from the first on. Layers that other images keep cost nothing.
+    fn count_within_budget(&self, unused: &[ImageId]) -> usize {
+        if unused.len() <= 1 {
+            return unused.len();
+        }
+
+        let mut kept = self.registry.image_ids(|image| !unused[1..].contains(&image.facts.id));
+        let limit_bytes = self.engine.resident_bytes(&kept) + REUSABLE_BYTES_MAX;
+        let mut count = 1;
+        for &image in unused.iter().take(REUSABLE_IMAGES_MAX).skip(1) {
+            kept.push(image);
+            if self.engine.resident_bytes(&kept) > limit_bytes {
+                break;
+            }
+            count += 1;
+        }
+        count
     }
 
     /// Returns the newest branch of a series, and the newest that has settled. If none has, the oldest will settle first.

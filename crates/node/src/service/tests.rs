@@ -151,6 +151,54 @@ fn images_of_killed_branches_are_freed_and_saved_ones_stay() {
 }
 
 #[test]
+fn only_the_last_few_unused_branches_stay_forkable() {
+    let (service, _data) = service("");
+    let parent = first_child(&fork(&service, probe(), 1).unwrap());
+    let running = fork(&service, ForkFrom::Machine(parent), 1).unwrap().image.facts.id;
+    let forked_again = killed_branch(&service, parent).facts.id;
+    let child = first_child(&fork(&service, ForkFrom::Image(forked_again.to_string()), 1).unwrap());
+    service.machines().kill_one(child).unwrap();
+    let killed = [(); 20].map(|()| killed_branch(&service, parent).facts.id);
+
+    service.images().free_leftovers(Instant::now(), |_| false).unwrap();
+    let kept: Vec<ImageId> = killed.into_iter().filter(|image| is_in_memory(&service, *image)).collect();
+    assert_eq!(kept, killed[4..]);
+    assert!(is_in_memory(&service, running) && is_in_memory(&service, forked_again));
+}
+
+#[test]
+fn large_unused_branches_are_freed_except_for_the_last() {
+    let (service, _data) = service("machine_mib=40,layer_mib=40");
+    let parent = first_child(&fork(&service, probe(), 1).unwrap());
+    let killed = [(); 3].map(|()| killed_branch(&service, parent).facts.id);
+
+    service.images().free_leftovers(Instant::now(), |_| false).unwrap();
+    assert_eq!(killed.map(|image| is_in_memory(&service, image)), [false, false, true]);
+}
+
+#[test]
+fn image_of_a_rollback_is_freed_with_its_machine_unless_the_cluster_needs_it() {
+    let (service, _data) = service("");
+    let original = fork(&service, probe(), 1).unwrap();
+    let image = original.image.facts.id;
+    service.images().hashed(&image.to_string()).unwrap();
+    let mut settings = MachineSettings::default();
+    settings.is_replacement = true;
+    let from = ForkFrom::Image(image.to_string());
+    let spec = ForkSpec { from, count: 1, limit_bytes: None, verify: false, network: false, tenant: None, settings };
+    service.images().record_fork(&original.image, &spec);
+    let stays = |is_needed: bool| {
+        service.images().free_leftovers(Instant::now(), |_| is_needed).unwrap();
+        is_in_memory(&service, image)
+    };
+    assert!(stays(false));
+
+    service.machines().kill_one(first_child(&original)).unwrap();
+    assert!(stays(true));
+    assert!(!stays(false));
+}
+
+#[test]
 fn machines_that_grow_past_the_memory_limit_are_killed_with_a_reason() {
     let (service, _data) = service("machine_mib=40");
     let machines = service.machines();
