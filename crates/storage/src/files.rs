@@ -90,6 +90,10 @@ pub async fn fetch_image(host: &Host, state: &State, image: NamedImage, from: &[
 pub fn facts_of(service: &Service, image: &HeldImage) -> ImageFacts {
     let (profile, dirty_bytes) = (image.cpu.clone(), expected_dirty(image.ram_bytes));
     let stored = service.images().store().find_image(&image.key.tenant, image.key.digest).ok().flatten();
+    // An image that has just been saved still has its hash pages in memory.
+    if let Some(stored) = &stored {
+        stored.share_pages();
+    }
     let sketch = match stored.and_then(|stored| stored.manifest().ok()) {
         Some(manifest) => {
             let extents = (0..manifest.head().regions.len()).flat_map(|region| manifest.data(region));

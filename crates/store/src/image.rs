@@ -162,6 +162,18 @@ impl StoredImage {
         Ok(slot.get_or_init(|| page))
     }
 
+    /// Uses the hash pages that other images have in memory, so that [`Self::page`] neither reads nor verifies their records.
+    pub fn share_pages(&self) {
+        for (region, slots) in self.head.regions.iter().zip(&self.pages) {
+            for (number, (digest, slot)) in region.hash_pages.iter().zip(slots).enumerate() {
+                let count = region.page_len(number) as usize;
+                if let Some(page) = self.hold.part.pages.get(*digest).filter(|page| page.extents().len() == count) {
+                    slot.get_or_init(|| page);
+                }
+            }
+        }
+    }
+
     /// Returns the whole manifest.
     ///
     /// # Errors

@@ -30,6 +30,19 @@ fn saved_image_survives_a_restart() {
 }
 
 #[test]
+fn hash_page_in_memory_is_shared_instead_of_read() {
+    let root = directory();
+    let store = open(&root);
+    Sample::new([1, 2]).save(&store, "a");
+    let first = store.open_image(&name("a")).unwrap();
+    let page = first.page(0, 0).unwrap();
+
+    let second = store.open_image(&name("a")).unwrap();
+    second.share_pages();
+    assert!(Arc::ptr_eq(second.page(0, 0).unwrap(), page));
+}
+
+#[test]
 fn equal_extents_are_stored_once_and_compressed() {
     let root = directory();
     let store = open(&root);
