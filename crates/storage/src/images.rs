@@ -92,8 +92,8 @@ impl Images {
     }
 
     /// Frees images left over from forks and branches, until the runtime shuts down. Images that are registered with the
-    /// cluster are released by the leader. This node itself drops only those of removed checkpoints and, if the store is short of
-    /// space, those that it merely caches; the reconciler then reports them as gone.
+    /// cluster are released by the leader. This node itself drops only those of removed checkpoints and, if the store is short
+    /// of space, those that it merely caches; the reconciler then reports them as gone.
     pub async fn free_unused_images(self: Arc<Self>) {
         let Ok(member) = self.local.member() else { return };
         loop {

@@ -19,8 +19,9 @@ use super::images::{Images, Leftover};
 use crate::error::NodeError;
 use crate::registry::{Image, Series};
 
-/// Limits on the unused branches that stay forkable: the memory that they add beside the one that was used last, and their number.
+/// Maximum memory in bytes that unused branches may add, apart from the one that was used last.
 const REUSABLE_BYTES_MAX: u64 = 32 << 20;
+/// Maximum number of unused branches that stay forkable.
 const REUSABLE_IMAGES_MAX: usize = 16;
 
 impl Images {

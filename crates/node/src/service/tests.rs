@@ -48,8 +48,7 @@ fn killed_branch(service: &Service, parent: MachineId) -> Image {
 /// Records a branch as if it had come from another node, and removes it as a client does.
 fn retain_as_reader(service: &Service, image: &Image) -> ImageId {
     let from = ForkFrom::Remote { image: types::Digest::of(b"branch"), holders: Vec::new() };
-    let mut settings = MachineSettings::default();
-    settings.inheritance.clone_from(&image.inheritance);
+    let settings = MachineSettings { inheritance: image.inheritance.clone(), ..MachineSettings::default() };
     let spec = ForkSpec { from, count: 1, limit_bytes: None, verify: false, network: false, tenant: None, settings };
     service.images().record_fork(image, &spec);
     service.images().forget(&image.facts.id.to_string()).unwrap()
@@ -182,8 +181,7 @@ fn image_of_a_rollback_is_freed_with_its_machine_unless_the_cluster_needs_it() {
     let original = fork(&service, probe(), 1).unwrap();
     let image = original.image.facts.id;
     service.images().hashed(&image.to_string()).unwrap();
-    let mut settings = MachineSettings::default();
-    settings.is_replacement = true;
+    let settings = MachineSettings { is_replacement: true, ..MachineSettings::default() };
     let from = ForkFrom::Image(image.to_string());
     let spec = ForkSpec { from, count: 1, limit_bytes: None, verify: false, network: false, tenant: None, settings };
     service.images().record_fork(&original.image, &spec);
