@@ -2,8 +2,8 @@
 //!
 //! quinn's defaults suit 100 Mbit/s with a 100 ms round trip. Between hosts of one network, a demand is 64 KiB and a round trip
 //! takes well under a millisecond. The flow-control windows are therefore large, and so is the initial congestion window: with
-//! a small one, a single extent waits for several acknowledgements. BBR was five times slower than CUBIC on such a network. The
-//! MTU keeps its default: a larger MTU without a larger initial window stalled for the 25 ms of a delayed ACK.
+//! a small one, a single extent waits for several acknowledgements. BBR was five times slower than CUBIC on such a network.
+//! Large packets need the large initial window too: without it, they stalled for the 25 ms of a delayed ACK.
 
 use std::fs::File;
 use std::io;
@@ -14,15 +14,27 @@ use std::time::Duration;
 
 use quinn::congestion::CubicConfig;
 use quinn::crypto::rustls::{NoInitialCipherSuite, QuicClientConfig, QuicServerConfig};
-use quinn::{EndpointConfig, IdleTimeout, TransportConfig, VarInt};
+use quinn::{EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
+use rustix::net::sockopt;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use rustls::CipherSuite;
 use rustls::client::Resumption;
 use rustls::client::danger::ServerCertVerifier;
+use rustls::crypto::CryptoProvider;
 use thiserror::Error;
 
 use identity::Identity;
 use identity::certificate::provider;
 use identity::trust::{Pinned, Trust};
+
+use crate::wire::ALPN_PAGES;
+
+/// Maximum UDP payload of a packet. quinn hands ten packets to the kernel as one datagram, which is segmented later (GSO). That
+/// datagram must fit into 64 KiB with its headers, or it is silently dropped.
+const PACKET_BYTES_MAX: u16 = 6500;
+/// Delay before a connection tries large packets again, after it has lost several in a row and has fallen back to 1,200 bytes.
+/// Congestion causes such losses more often than a change of route does.
+const BLACK_HOLE_COOLDOWN: Duration = Duration::from_secs(5);
 
 /// Transport settings. Each side of a connection has its own.
 #[derive(Clone, Debug)]
@@ -53,9 +65,15 @@ pub struct Tuning {
     /// Whether prefetch requests use the same connection as demand (page fault) requests. Default: `false`. On a shared
     /// connection, demands queue behind prefetched extents.
     pub has_one_connection: bool,
-    /// Size of the socket's send and receive buffers. Default: 8 MiB, which the kernel caps at `net.core.rmem_max` and
-    /// `wmem_max`. Buffers that are too small drop bursts, which looks like packet loss in the network.
+    /// Size of the socket's send and receive buffers. Default: 8 MiB. Without `CAP_NET_ADMIN`, the kernel caps it at
+    /// `net.core.rmem_max` and `wmem_max`. Buffers that are too small drop bursts, which looks like packet loss in the network.
     pub socket_buffer_bytes: u32,
+    /// Whether this side accepts packets larger than Ethernet's, up to 6,500 bytes. Default: `false`. Servers then probe the path
+    /// for them. On a path without jumbo frames, the search takes some lost probes longer.
+    pub accepts_jumbo_packets: bool,
+    /// Number of further sockets of a client, each of which has one prefetch connection per link. Default: 0, with which
+    /// prefetched extents queue before demanded ones in the same socket. A network treats each socket as a separate flow.
+    pub bulk_sockets: usize,
 }
 
 impl Default for Tuning {
@@ -70,6 +88,8 @@ impl Default for Tuning {
             unused_timeout: Duration::from_secs(20),
             has_one_connection: false,
             socket_buffer_bytes: 8 << 20,
+            accepts_jumbo_packets: false,
+            bulk_sockets: 0,
         }
     }
 }
@@ -132,6 +152,29 @@ pub fn use_namespace(namespace: File) {
     NAMESPACE.get_or_init(|| namespace);
 }
 
+/// Returns the payload bytes that a socket with these settings can queue on this host, or 0 if that cannot be determined.
+#[must_use]
+pub fn receive_buffer_bytes(tuning: &Tuning) -> u64 {
+    let Ok(socket) = bind(SocketAddr::from(([0, 0, 0, 0], 0))) else { return 0 };
+    let granted = size_buffers(&socket, tuning).and_then(|()| sockopt::socket_recv_buffer_size(&socket));
+
+    // The kernel reports twice the size, to account for its own overhead.
+    granted.map_or(0, |bytes| bytes as u64 / 2)
+}
+
+fn size_buffers(socket: &UdpSocket, tuning: &Tuning) -> rustix::io::Result<()> {
+    let bytes = tuning.socket_buffer_bytes as usize;
+
+    // Only a privileged process may exceed the host's limits.
+    if sockopt::set_socket_recv_buffer_size_force(socket, bytes).is_err() {
+        sockopt::set_socket_recv_buffer_size(socket, bytes)?;
+    }
+    if sockopt::set_socket_send_buffer_size_force(socket, bytes).is_err() {
+        sockopt::set_socket_send_buffer_size(socket, bytes)?;
+    }
+    Ok(())
+}
+
 fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
     let Some(namespace) = NAMESPACE.get() else { return UdpSocket::bind(address) };
     // A socket stays in the namespace of the thread that has created it.
@@ -159,13 +202,15 @@ pub(crate) fn endpoint(
 ) -> Result<quinn::Endpoint, StartError> {
     let failed = |step| move |source| StartError::Socket { step, address: listen, source };
     let socket = bind(listen).map_err(failed("binding"))?;
-    let bytes = tuning.socket_buffer_bytes as usize;
-    rustix::net::sockopt::set_socket_recv_buffer_size(&socket, bytes)
-        .map_err(|errno| failed("sizing the buffers of")(errno.into()))?;
-    rustix::net::sockopt::set_socket_send_buffer_size(&socket, bytes)
-        .map_err(|errno| failed("sizing the buffers of")(errno.into()))?;
+    size_buffers(&socket, tuning).map_err(|errno| failed("sizing the buffers of")(errno.into()))?;
+
+    let mut config = EndpointConfig::default();
+    if tuning.accepts_jumbo_packets {
+        config.max_udp_payload_size(PACKET_BYTES_MAX).expect("QUIC allows packets of this size");
+    }
+
     let runtime = Arc::new(quinn::TokioRuntime);
-    quinn::Endpoint::new(EndpointConfig::default(), server, socket, runtime).map_err(failed("polling"))
+    quinn::Endpoint::new(config, server, socket, runtime).map_err(failed("polling"))
 }
 
 /// Builds the configuration of a server's connections.
@@ -185,7 +230,13 @@ pub(crate) fn server_config(
     // No session tickets: a resumed session would not be verified again, even if the peer is no longer trusted.
     tls.send_tls13_tickets = 0;
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(tls)?));
+
+    // The search also ends at the size that the client accepts.
+    let mut discovery = MtuDiscoveryConfig::default();
+    discovery.upper_bound(PACKET_BYTES_MAX).black_hole_cooldown(BLACK_HOLE_COOLDOWN);
+
     let mut transport = transport(tuning)?;
+    transport.mtu_discovery_config(Some(discovery));
     // Use small receive windows on the server, because it receives only small requests.
     transport
         .max_concurrent_bidi_streams(VarInt::from_u32(limits.streams_per_connection))
@@ -217,7 +268,7 @@ pub(crate) fn client_config_with(
     alpn: &[u8],
     tuning: &Tuning,
 ) -> Result<quinn::ClientConfig, StartError> {
-    let mut tls = rustls::ClientConfig::builder_with_provider(provider())
+    let mut tls = rustls::ClientConfig::builder_with_provider(client_provider(alpn))
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
         .with_custom_certificate_verifier(verifier)
@@ -232,6 +283,16 @@ pub(crate) fn client_config_with(
         .receive_window(VarInt::from_u32(tuning.receive_window_bytes));
     config.transport_config(Arc::new(transport));
     Ok(config)
+}
+
+/// Returns the cryptography of a client. Servers follow the client's order of ciphers, and pages prefer AES-128-GCM, which has 10
+/// rounds where AES-256-GCM has 14.
+fn client_provider(alpn: &[u8]) -> Arc<CryptoProvider> {
+    let mut crypto = Arc::unwrap_or_clone(provider());
+    if alpn == ALPN_PAGES {
+        crypto.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+    }
+    Arc::new(crypto)
 }
 
 /// Builds the transport settings common to client and server.

@@ -10,7 +10,7 @@
 //!
 //! A large host has several such threads, and an image's digest decides which one serves it.
 //!
-//! Each thread has its own socket. It never touches guest memory and never waits for a thread that might. If it panics, the
+//! Each thread has its own sockets. It never touches guest memory and never waits for a thread that might. If it panics, the
 //! children of each of its images that is not fully resident (*settled*) are killed, because their faults can no longer be handled.
 
 mod base;
@@ -65,8 +65,10 @@ pub(crate) use peers::{PeerOrigin, without_peers};
 /// Maximum time to wait for the pager thread to start.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const CORES_PER_THREAD: usize = 8;
-/// Each thread has two connections to a holder, which accepts 32 from one node.
+/// Each thread has at least two connections to a holder, which accepts 32 from one node.
 const THREADS_MAX: usize = 8;
+/// With at most this many threads, each may have a second connection for its streams.
+const TWO_FLOWS_THREADS_MAX: usize = 5;
 
 /// Maximum number of cached links to other nodes.
 const LINKS_MAX: usize = 256;
@@ -403,7 +405,12 @@ fn run(
     };
     let runtime = Detaching(Some(runtime));
     LocalSet::new().block_on(runtime.0.as_ref().expect("set above"), async {
-        let tuning = Tuning { has_one_connection: settings.has_one_connection, ..Tuning::default() };
+        let tuning = Tuning {
+            has_one_connection: settings.has_one_connection,
+            accepts_jumbo_packets: true,
+            bulk_sockets: if handle.threads.len() <= TWO_FLOWS_THREADS_MAX { 2 } else { 1 },
+            ..Tuning::default()
+        };
         let client = match Client::new(identity, trust, &tuning) {
             Ok(client) => client,
             Err(error) => return started.send(Err(host_error(error.to_string()))).unwrap_or_default(),

@@ -19,9 +19,11 @@ impl Fetch {
             let state = self.state.borrow();
             let stats = state.transfer.sources().find(|(id, _)| *id == source);
             let may_compress = stats.is_some_and(|(_, stats)| super::source::may_compress(&stats));
+            let spreads = urgency == Urgency::Stream && stats.is_some_and(|(_, stats)| super::source::should_spread(&stats));
+            let flow = if spreads { request.0 } else { 0 };
             let source = state.sources.get(&source);
             let base = if source.is_some_and(|source| source.sends_patches) { state.base.clone() } else { Base::None };
-            source.and_then(|source| Some((source.link.clone(), source.lease.clone()?, may_compress, base)))
+            source.and_then(|source| Some((source.link.on_flow(flow), source.lease.clone()?, may_compress, base)))
         };
         let wanted = Wanted::new(extents.clone());
         let (Some((link, lease, may_compress, base)), Ok(wanted)) = (target, wanted) else {

@@ -10,6 +10,8 @@ use crate::engine::SourceState;
 
 /// Link rate in bytes per second below which compression pays off. lz4 compresses about 400 MB/s per core.
 const COMPRESS_BELOW: u64 = 40_000_000;
+/// Link rate in bytes per second from which a stream uses several flows. Some clouds limit each flow to 5 Gbit/s.
+const SPREAD_FROM: u64 = 400_000_000;
 
 /// A node that an image is read from.
 pub(super) struct Source {
@@ -25,6 +27,11 @@ pub(super) struct Source {
 /// known: they are page tables and stacks, which are mostly zeros, and a child is waiting for them.
 pub(super) fn may_compress(stats: &SourceStats) -> bool {
     stats.extents == 0 || stats.link_bytes_per_second.is_some_and(|rate| rate < COMPRESS_BELOW)
+}
+
+/// Returns whether the stream from a source is fast enough to be worth a further connection.
+pub(super) fn should_spread(stats: &SourceStats) -> bool {
+    stats.link_bytes_per_second.is_some_and(|rate| rate >= SPREAD_FROM)
 }
 
 impl Source {

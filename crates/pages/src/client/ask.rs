@@ -117,8 +117,14 @@ impl<'a> Stream<'a> {
         let header = Header::decode(&header).map_err(Misbehaviour::Frame)?;
         // This allocation is bounded: decoding the header checked the length against the limit for its frame kind. The peer is
         // also authenticated.
-        let mut body = vec![0; header.body_len];
-        self.receive.read_exact(&mut body).await.map_err(|error| self.read_error(error))?;
+        let mut body = Vec::with_capacity(header.body_len);
+        while body.len() < header.body_len {
+            match self.receive.read_chunk(header.body_len - body.len(), true).await {
+                Ok(Some(chunk)) => body.extend_from_slice(&chunk.bytes),
+                Ok(None) => return Err(Misbehaviour::Frame(BadFrame::Truncated).into()),
+                Err(error) => return Err(self.read_error(ReadExactError::ReadError(error))),
+            }
+        }
         Ok(Some((header.kind, body.into())))
     }
 

@@ -36,6 +36,8 @@ const NO_APPLICATION_PROTOCOL: u64 = CRYPTO_ERRORS.start + 120;
 /// A connection to a node that reconnects after a loss.
 pub(crate) struct Lane {
     shared: Arc<Shared>,
+    /// Index into the client's sockets.
+    socket: usize,
     address: SocketAddr,
     expected: Option<NodeId>,
     config: quinn::ClientConfig,
@@ -65,6 +67,7 @@ struct Failures {
 impl Lane {
     pub(crate) fn new(
         shared: Arc<Shared>,
+        socket: usize,
         address: SocketAddr,
         expected: Option<NodeId>,
         config: quinn::ClientConfig,
@@ -72,6 +75,7 @@ impl Lane {
     ) -> Self {
         Self {
             shared,
+            socket,
             address,
             expected,
             config,
@@ -195,7 +199,8 @@ impl Lane {
 
     async fn connect(&self) -> Result<(quinn::Connection, Peer), LinkError> {
         let unreachable = |why: String| LinkError::Unreachable { address: self.address, why };
-        let endpoint = if self.address.is_ipv6() { self.shared.v6.as_ref() } else { Some(&self.shared.v4) };
+        let sockets = &self.shared.sockets[self.socket];
+        let endpoint = if self.address.is_ipv6() { sockets.v6.as_ref() } else { Some(&sockets.v4) };
         let endpoint = endpoint.ok_or_else(|| unreachable("IPv6 is not available on this host".to_owned()))?;
         // The server name is ignored: certificates identify nodes and are compared in full.
         let connecting = endpoint.connect_with(self.config.clone(), self.address, "farfork");

@@ -1,6 +1,6 @@
 //! Sends requests to another node, over connections that stay open while they are used.
 //!
-//! A [`Link`] has two connections to its node: one for demands, which large transfers must not delay, and one for bulk data
+//! A [`Link`] has one connection to its node for demands, which large transfers must not delay, and one or more for bulk data
 //! (replay and streaming). A [`ServiceLink`] is a connection to one of the node's other services. Each connection is established on
 //! first use, and again by the first call after a loss, with a back-off after failures. A call's timeout includes connecting.
 //! If the node goes silent during a call, a second connection is tried in parallel.
@@ -39,6 +39,9 @@ pub use stream::ServiceStream;
 /// Close code: the connection is no longer needed.
 pub(crate) const CLOSE_DONE: VarInt = VarInt::from_u32(0);
 
+/// Index of the sockets that carry everything but bulk data.
+const MAIN_SOCKET: usize = 0;
+
 /// A QUIC client that can connect to any number of nodes. Clones share its sockets.
 #[derive(Clone)]
 pub struct Client {
@@ -47,14 +50,20 @@ pub struct Client {
 
 /// State shared by all [`Link`]s of a client.
 pub(crate) struct Shared {
-    pub(crate) v4: quinn::Endpoint,
-    /// The IPv6 endpoint, or `None` if the host has no IPv6.
-    pub(crate) v6: Option<quinn::Endpoint>,
+    /// The main sockets, followed by those of [`Tuning::bulk_sockets`].
+    pub(crate) sockets: Vec<Sockets>,
     pages: quinn::ClientConfig,
     pub(crate) trust: Trust,
     /// Whether prefetch requests use the same connection as demand requests. See [`Tuning::has_one_connection`].
     has_one_connection: bool,
     pub(crate) unused_timeout: Duration,
+}
+
+/// One endpoint for each IP version.
+pub(crate) struct Sockets {
+    pub(crate) v4: quinn::Endpoint,
+    /// The IPv6 endpoint, or `None` if the host has no IPv6.
+    pub(crate) v6: Option<quinn::Endpoint>,
 }
 
 impl Client {
@@ -64,9 +73,14 @@ impl Client {
     /// [`StartError`] if the IPv4 socket cannot be bound, or the TLS or transport settings are invalid.
     pub fn new(identity: &Identity, trust: &Trust, tuning: &Tuning) -> Result<Self, StartError> {
         let config = |alpn| endpoint::client_config(identity, trust, alpn, tuning);
+
+        let mut sockets = Vec::new();
+        for _ in 0..=tuning.bulk_sockets {
+            sockets.push(Sockets { v4: endpoint::client(tuning, false)?, v6: endpoint::client(tuning, true).ok() });
+        }
+
         let shared = Shared {
-            v4: endpoint::client(tuning, false)?,
-            v6: endpoint::client(tuning, true).ok(),
+            sockets,
             pages: config(wire::ALPN_PAGES)?,
             trust: trust.clone(),
             has_one_connection: tuning.has_one_connection,
@@ -78,10 +92,17 @@ impl Client {
     /// Creates a link to the node at `address`, which connects on first use. If `expected` is set, any other node is rejected.
     #[must_use]
     pub fn link(&self, address: SocketAddr, expected: Option<NodeId>) -> Link {
-        let pages = || Arc::new(Lane::new(Arc::clone(&self.shared), address, expected, self.shared.pages.clone(), true));
-        let demand = pages();
-        let bulk = if self.shared.has_one_connection { Arc::clone(&demand) } else { pages() };
-        Link { inner: Arc::new(Lanes { address, demand, bulk }) }
+        let pages = |socket: usize| {
+            Arc::new(Lane::new(Arc::clone(&self.shared), socket, address, expected, self.shared.pages.clone(), true))
+        };
+
+        let demand = pages(MAIN_SOCKET);
+        let bulk = match self.shared.sockets.len() {
+            _ if self.shared.has_one_connection => vec![Arc::clone(&demand)],
+            1 => vec![pages(MAIN_SOCKET)],
+            count => (MAIN_SOCKET + 1..count).map(pages).collect(),
+        };
+        Link { inner: Arc::new(Lanes { address, demand, bulk }), flow: 0 }
     }
 
     /// Creates a dedicated connection to one service of the node at `address`. If `expected` is set, any other node is
@@ -98,13 +119,13 @@ impl Client {
         may_repeat: bool,
     ) -> Result<ServiceLink, StartError> {
         let config = endpoint::client_config(identity, &self.shared.trust, alpn, &Tuning::default())?;
-        let lane = Lane::new(Arc::clone(&self.shared), address, expected, config, may_repeat);
+        let lane = Lane::new(Arc::clone(&self.shared), MAIN_SOCKET, address, expected, config, may_repeat);
         Ok(ServiceLink { lane: Arc::new(lane) })
     }
 
     /// Closes every connection of every link.
     pub fn close(&self) {
-        for endpoint in [Some(&self.shared.v4), self.shared.v6.as_ref()].into_iter().flatten() {
+        for endpoint in self.shared.sockets.iter().flat_map(|sockets| std::iter::once(&sockets.v4).chain(&sockets.v6)) {
             endpoint.close(CLOSE_DONE, b"the reader is done");
         }
     }
@@ -178,12 +199,15 @@ pub enum NoResponse {
 #[derive(Clone)]
 pub struct Link {
     inner: Arc<Lanes>,
+    /// Index of the bulk connection that this clone uses.
+    flow: usize,
 }
 
 struct Lanes {
     address: SocketAddr,
     demand: Arc<Lane>,
-    bulk: Arc<Lane>,
+    /// Never empty.
+    bulk: Vec<Arc<Lane>>,
 }
 
 /// A requested extent as received, not yet verified.
@@ -204,6 +228,13 @@ impl Link {
         self.inner.address
     }
 
+    /// Returns a clone that prefetches over another of the link's bulk connections. Consecutive numbers select them in turn.
+    #[must_use]
+    pub fn on_flow(&self, number: u64) -> Self {
+        let flow = usize::try_from(number).unwrap_or(0) % self.inner.bulk.len();
+        Self { inner: Arc::clone(&self.inner), flow }
+    }
+
     /// Returns the peer, if the connection for demand (page fault) requests is established.
     #[must_use]
     pub fn peer(&self) -> Option<Peer> {
@@ -222,7 +253,7 @@ impl Link {
     /// # Errors
     /// [`LinkError`] if either connection fails or times out.
     pub async fn connect(&self, timeout: Duration) -> Result<Peer, LinkError> {
-        let both = async { tokio::try_join!(self.inner.demand.connection(), self.inner.bulk.connection()) };
+        let both = async { tokio::try_join!(self.inner.demand.connection(), self.inner.bulk[self.flow].connection()) };
         timed(timeout, both).await?;
         self.peer().ok_or_else(|| LinkError::Unreachable {
             address: self.address(),
@@ -337,7 +368,7 @@ impl Link {
     }
 
     fn lane_for(&self, urgency: Urgency) -> &Arc<Lane> {
-        if urgency == Urgency::Demand { &self.inner.demand } else { &self.inner.bulk }
+        if urgency == Urgency::Demand { &self.inner.demand } else { &self.inner.bulk[self.flow] }
     }
 
     async fn tell(&self, request: &Request, timeout: Duration) -> Result<(), LinkError> {

@@ -27,6 +27,10 @@ const NON_VOTER_MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// response.
 const RESPONSE_HOLD_BYTES: usize = Kind::Response.body_max();
 
+/// Number of streamed extents that are read before they are sent. No child waits for them, and sending several at once fills
+/// more packets and needs fewer system calls. A demand may wait for this many reads of each stream request.
+const STREAMED_AT_ONCE: usize = 4;
+
 /// A stream, with everything needed to respond on it.
 pub(crate) struct Exchange {
     pub(crate) connection: Connection,
@@ -143,8 +147,10 @@ impl Exchange {
     async fn extents(mut self, request: ExtentsRequest, base: Option<Box<ReadBase>>) {
         let wanted = request.extents.as_slice();
         let held = self.budget.hold(wanted.len() * EXTENT_BYTES).await;
+        let at_once = if request.urgency == Urgency::Stream { STREAMED_AT_ONCE } else { 1 };
+
         for (number, id) in wanted.iter().enumerate() {
-            if number > 0 {
+            if number > 0 && number.is_multiple_of(at_once) {
                 // Yield so that the previous extent is sent right away. A child waits only for the first extent, not for the
                 // whole response.
                 tokio::task::yield_now().await;

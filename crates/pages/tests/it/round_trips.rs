@@ -236,3 +236,44 @@ fn a_client_works_in_a_current_thread_runtime() {
     });
     assert_eq!(got.get(), 16);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_bulk_socket_is_a_flow_of_its_own() {
+    let image = image();
+    let holder = Holder::of(OpenGate, [image.clone()]);
+    let relay = Relay::start(Config::to(holder.server.address())).unwrap();
+    let reader = Reader::tuned(identity(), &Tuning { bulk_sockets: 2, ..Tuning::default() });
+    holder.meet(&reader, &["default"]);
+    let link = reader.client.link(relay.address(), Some(holder.identity.node()));
+    let lease = link.open(&Tenant::default_tenant(), image.digest(), TIMEOUT).await.unwrap().lease;
+
+    let mut wanted = request(&lease, image.digest(), 0..4);
+    wanted.urgency = Urgency::Stream;
+    for number in 0..4 {
+        let (extents, end) = fetch(&link.on_flow(number), &wanted).await;
+        assert_eq!((extents.len(), end), (4, Ok(())));
+    }
+
+    assert_eq!(relay.counters().flows, 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_reader_that_accepts_jumbo_packets_gets_them() {
+    for accepts_jumbo_packets in [false, true] {
+        let image = image();
+        let holder = Holder::of(OpenGate, [image.clone()]);
+        let relay = Relay::start(Config::to(holder.server.address())).unwrap();
+        let reader = Reader::tuned(identity(), &Tuning { accepts_jumbo_packets, ..Tuning::default() });
+        holder.meet(&reader, &["default"]);
+        let link = reader.client.link(relay.address(), Some(holder.identity.node()));
+        let lease = link.open(&Tenant::default_tenant(), image.digest(), TIMEOUT).await.unwrap().lease;
+
+        // The holder probes for larger packets between responses.
+        for _ in 0..40 {
+            fetch(&link, &request(&lease, image.digest(), 2..4)).await.1.unwrap();
+        }
+
+        let sent = relay.counters().to_client;
+        assert_eq!(sent.received_bytes / sent.received > 1500, accepts_jumbo_packets, "{sent:?}");
+    }
+}
