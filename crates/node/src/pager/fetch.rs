@@ -115,7 +115,8 @@ impl Fetch {
             })
             .collect();
         let deadline = if Guard::MissingPages.stands() { shared.settings.deadline } else { Duration::from_secs(1) };
-        let config = Config::with_deadline(deadline);
+        let usual = Config::with_deadline(deadline);
+        let config = Config { burst_window_bytes: usual.burst_window_bytes.min(shared.receive_buffer_bytes), ..usual };
         let seed = u64::from_le_bytes(key.1.as_bytes()[..8].try_into().expect("a digest has 32 bytes"));
         let transfer = Transfer::new(config, &regions, seed).expect("the default config is valid with any deadline");
         let state = State {

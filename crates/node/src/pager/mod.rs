@@ -8,7 +8,8 @@
 //!                   └───────────────────────────────────────────────────┘
 //! ```
 //!
-//! A large host has several such threads, and an image's digest decides which one serves it.
+//! A large host has several such threads, and an image's digest decides which one serves it. Large prefetch responses are verified
+//! and placed on blocking threads.
 //!
 //! Each thread has its own sockets. It never touches guest memory and never waits for a thread that might. If it panics, the
 //! children of each of its images that is not fully resident (*settled*) are killed, because their faults can no longer be handled.
@@ -23,6 +24,7 @@ mod hints;
 mod learn;
 mod lease;
 mod peers;
+mod place;
 mod request;
 mod serve;
 mod source;
@@ -49,7 +51,7 @@ use pages::endpoint::Tuning;
 use parking_lot::Mutex;
 use store::{Store, StoredImage};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::task::LocalSet;
 use types::manifest::WorkingSetRun;
 use types::{Digest, ExtentIndex, Head, NodeId, Reason, Tenant};
@@ -69,6 +71,8 @@ const CORES_PER_THREAD: usize = 8;
 const THREADS_MAX: usize = 8;
 /// With at most this many threads, each may have a second connection for its streams.
 const TWO_FLOWS_THREADS_MAX: usize = 5;
+/// Maximum number of threads that verify and place extents for one pager thread.
+const PLACERS_MAX: usize = 4;
 
 /// Maximum number of cached links to other nodes.
 const LINKS_MAX: usize = 256;
@@ -215,6 +219,10 @@ struct PagerThread {
 struct Shared {
     settings: Settings,
     client: Client,
+    /// Bytes that each of the client's sockets can queue.
+    receive_buffer_bytes: u64,
+    /// One permit for each thread that may verify and place extents.
+    placers: Semaphore,
     pool: Arc<Pool>,
     library: Arc<dyn Library>,
     handle: Handle,
@@ -419,6 +427,8 @@ fn run(
         let shared = Rc::new(Shared {
             settings,
             client,
+            receive_buffer_bytes: pages::endpoint::receive_buffer_bytes(&tuning),
+            placers: Semaphore::new((crate::cores::count() / 2).clamp(1, PLACERS_MAX)),
             pool: Arc::clone(pool),
             library: Arc::clone(library),
             handle: handle.clone(),

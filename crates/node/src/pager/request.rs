@@ -1,8 +1,9 @@
 //! Requests extents from the nodes that hold an image. Each received extent is verified, written to the image's memory, and
 //! reported to the `Transfer` state machine.
 
-use std::cell::RefCell;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
 
 use pages::client::{LinkError, ReceivedExtent};
 use pages::transfer::{Arrival, ExtentId, RequestId, SourceId, Urgency};
@@ -12,6 +13,7 @@ use vm::host_image::{PublishError, Published};
 use super::super::metrics::{self, PageBytes};
 use super::base::{Base, Originals};
 use super::fetch::Fetch;
+use super::place::Placement;
 
 impl Fetch {
     pub(super) fn send(self: &Rc<Self>, request: RequestId, source: SourceId, extents: Vec<ExtentId>, urgency: Urgency) {
@@ -47,17 +49,29 @@ impl Fetch {
         }
         let this = Rc::clone(self);
         let timeout = self.shared.settings.deadline;
+        let is_deferred = self.defers_placement(urgency, &extents);
         let task = self.tasks.spawn(async move {
-            let (base, unknown) = (base.originals(extents).await, RefCell::new(Vec::new()));
+            let base = base.originals(extents).await.map(Arc::new);
+            let base_digest = base.as_deref().and_then(Originals::digest);
+            let mut placement = Placement::new(&this, request, urgency, base.clone());
+            let mut unknown: Vec<ReceivedExtent> = Vec::new();
+
             let each = |response: ReceivedExtent| {
-                if let Some(response) = this.arrived(request, urgency, apply_patch(response, base.as_ref())) {
-                    unknown.borrow_mut().push(response);
+                if is_deferred {
+                    placement.push(response);
+                } else {
+                    unknown.extend(this.arrived(request, urgency, apply_patch(response, base.as_deref())));
                 }
             };
-            let ended =
-                link.extents_or_patches(&extents_request, base.as_ref().and_then(Originals::digest), timeout, each).await;
+            let ended = link.extents_or_patches(&extents_request, base_digest, timeout, each).await;
+
+            // Failures are handled on this thread, by trying those extents again.
+            for response in placement.finish().await {
+                unknown.extend(this.arrived(request, urgency, apply_patch(response, base.as_deref())));
+            }
+
             // Process the extents that could not be verified on arrival, because their digests were not known yet.
-            for response in unknown.into_inner() {
+            for response in unknown {
                 this.learn_digest(response.id.region, response.id.extent).await;
                 drop(this.arrived(request, urgency, response));
             }
@@ -75,6 +89,20 @@ impl Fetch {
             Content::Zero => self.publish(id, None).map(Some),
             Content::Data(bytes) => self.publish(id, Some(bytes)).map(Some),
         };
+        self.report(request, urgency, response, began, published)
+    }
+
+    /// Handles the outcome of publishing a received extent, which started at `began`. `Ok(None)` means that the extent is absent.
+    /// Returns the response to the caller if the extent's digest is not known yet.
+    pub(super) fn report(
+        self: &Rc<Self>,
+        request: RequestId,
+        urgency: Urgency,
+        response: ReceivedExtent,
+        began: Duration,
+        published: Result<Option<Published>, PublishError>,
+    ) -> Option<ReceivedExtent> {
+        let id = response.id;
         let wire_bytes = u32::try_from(response.wire_bytes).unwrap_or(u32::MAX);
         let arrival = match published {
             Ok(Some(published)) => {
@@ -155,7 +183,7 @@ impl Fetch {
 
 /// Turns a patch into the extent's data, which is then verified like any other. A patch that cannot be applied is kept, and
 /// counts as an absent extent.
-fn apply_patch(mut response: ReceivedExtent, base: Option<&Originals>) -> ReceivedExtent {
+pub(super) fn apply_patch(mut response: ReceivedExtent, base: Option<&Originals>) -> ReceivedExtent {
     if let Content::Patch(patch) = &response.content
         && let Some(mut bytes) = base.and_then(|base| base.get(response.id))
     {

@@ -137,8 +137,10 @@ impl Transfer {
 
     fn send_batch(&mut self, id: SourceId, streams: bool) -> Turn {
         let now = self.now;
+        let may_burst = self.replay.order.is_empty() && now >= self.quiet_until.saturating_add(self.config.burst_after);
         let Some(source) = self.sources.get_mut(id) else { return Turn::Idle };
         source.expire_absent(now);
+        source.pace.allow_burst(may_burst);
         if !source.pace.has_room() {
             return Turn::Idle;
         }

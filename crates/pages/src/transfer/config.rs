@@ -39,6 +39,11 @@ pub struct Config {
     /// Bytes that the stream may initially have in flight. Default: 128 KiB. A window above the network path's capacity delays
     /// demands. A smaller window takes more round trips to reach full speed on a high-latency path.
     pub stream_window_first_bytes: u64,
+    /// Minimum window of the stream on a link faster than 1 Gbit/s, while no child has faulted for `burst_after`. Default: 2 MiB.
+    /// The next demand may queue behind this much. It must fit into the socket's receive buffer. 0 disables bursts.
+    pub burst_window_bytes: u64,
+    /// Time from the end of `quiet` until the stream may use `burst_window_bytes`. Default: 50 ms.
+    pub burst_after: Duration,
     /// One demand in this many goes to a source other than the fastest, to detect when another has become faster. 0 disables
     /// this. Default: 64.
     pub explore_one_in: u32,
@@ -59,6 +64,8 @@ impl Default for Config {
             suspect_for: Duration::from_secs(5),
             window_max_bytes: 8 << 20,
             stream_window_first_bytes: 128 << 10,
+            burst_window_bytes: 2 << 20,
+            burst_after: Duration::from_millis(50),
             explore_one_in: 64,
         }
     }

@@ -240,6 +240,13 @@ impl Transfer {
         }
     }
 
+    /// Reports that an extent of a replay or stream request was received, and that [`arrived`](Self::arrived) will follow once
+    /// another thread has verified it. The time until then does not count as queueing in the network.
+    pub fn received(&mut self, now: Duration, request: RequestId) {
+        self.advance(now);
+        self.note_received(request);
+    }
+
     /// Reports a source's response for one extent. The caller must first verify the data and, if it is valid, place it in
     /// memory.
     pub fn arrived(&mut self, now: Duration, request: RequestId, extent: ExtentId, arrival: Arrival) -> ResponseMatch {

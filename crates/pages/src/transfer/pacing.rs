@@ -8,6 +8,9 @@
 //! A demand has to wait behind whatever is queued, so the window follows round-trip times and not the rate. The measured rate
 //! depends on when a thread reads the data, and is too high as often as too low; even a fraction of an overestimated rate fills
 //! every queue.
+//!
+//! On a fast link, the processors are the bottleneck. Their scheduling looks like queueing, and keeps the window at a few extents,
+//! each of which then costs a request and several wake-ups. So while no child faults, such a link has a minimum window (a *burst*).
 
 use std::time::Duration;
 
@@ -37,6 +40,8 @@ const INTERVAL_BYTES: u64 = 1 << 20;
 const INTERVAL_MIN: Duration = Duration::from_millis(4);
 /// Initial window of a replay, in bytes.
 const INITIAL_WINDOW: u64 = 8 * EXTENT_SIZE;
+/// Link rate in bytes per second from which the stream may burst. It leaves a margin for overestimating 1 Gbit/s.
+const BURST_RATE_MIN: u64 = 150_000_000;
 const SAMPLES: usize = 8;
 /// Number of classes into which extents are grouped by wire size. Round-trip times are compared only within a class, because
 /// well-compressed extents arrive sooner.
@@ -47,7 +52,11 @@ const SIZES: usize = 8;
 pub(super) struct Pace {
     window_max_bytes: u64,
     outstanding_bytes: u64,
+    /// The window that follows the queueing delay.
     window_bytes: u64,
+    burst_window_bytes: u64,
+    /// Whether the window is at least `burst_window_bytes`.
+    is_bursting: bool,
     /// Whether the window is still in slow start, which ends when queueing is first detected.
     is_starting: bool,
     /// Initial window of the stream, in bytes; `None` once the stream has started.
@@ -74,6 +83,8 @@ impl Pace {
             window_max_bytes: config.window_max_bytes,
             outstanding_bytes: 0,
             window_bytes: INITIAL_WINDOW.min(config.window_max_bytes),
+            burst_window_bytes: config.burst_window_bytes.min(config.window_max_bytes),
+            is_bursting: false,
             is_starting: true,
             stream_window_bytes: Some(config.stream_window_first_bytes),
             round: Duration::ZERO,
@@ -100,14 +111,20 @@ impl Pace {
     /// Returns the maximum number of extents in the next request. A batch is at most half the window, so that two requests can
     /// overlap. With a large window the fraction is smaller, because all extents of a batch enter the network's queue at once.
     pub(super) fn batch(&self) -> u64 {
-        let window = self.window_bytes / EXTENT_SIZE;
-        (window / 2).min((window / 8).max(4)).clamp(1, BATCH_MAX)
+        let window = self.usable_window_bytes() / EXTENT_SIZE;
+        let usual = if self.is_bursting { 8 } else { 4 };
+        (window / 2).min((window / 8).max(usual)).clamp(1, BATCH_MAX)
     }
 
     /// Whether a batch may be sent.
     pub(super) fn has_room(&self) -> bool {
-        let window_bytes = if self.measuring_since.is_some() { 0 } else { self.window_bytes };
+        let window_bytes = if self.measuring_since.is_some() { 0 } else { self.usable_window_bytes() };
         self.outstanding_bytes == 0 || self.outstanding_bytes + self.batch() * EXTENT_SIZE <= window_bytes
+    }
+
+    /// Starts or ends a burst. It starts only if the link is fast.
+    pub(super) fn allow_burst(&mut self, is_allowed: bool) {
+        self.is_bursting = is_allowed && self.link_bytes_per_second().is_some_and(|rate| rate >= BURST_RATE_MIN);
     }
 
     /// Skips the replay's slow start.
@@ -165,6 +182,10 @@ impl Pace {
         self.outstanding_bytes -= extents * EXTENT_SIZE;
     }
 
+    fn usable_window_bytes(&self) -> u64 {
+        if self.is_bursting { self.window_bytes.max(self.burst_window_bytes) } else { self.window_bytes }
+    }
+
     /// Adapts the window to a measured round trip.
     fn adapt(&mut self, now: Duration, time: Duration, wire_bytes: u32, urgency: Urgency) {
         let queue = if urgency == Urgency::Stream { QUEUE_DELAY_MAX } else { REPLAY_QUEUE_DELAY_MAX };
@@ -206,5 +227,43 @@ impl Pace {
             let more = if doubles { self.window_bytes } else { EXTENT_SIZE / 2 };
             self.window_bytes = (self.window_bytes + more).min(self.window_max_bytes);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the pace of a stream whose extents have arrived at this interval.
+    fn measured(interval: Duration) -> Pace {
+        let mut pace = Pace::new(&Config::default());
+        pace.start_stream();
+        pace.sent(Duration::ZERO, 64);
+
+        for number in 1..=64u32 {
+            pace.arrived(interval * number, 65_536, None, Urgency::Stream);
+            pace.left(1);
+        }
+        pace
+    }
+
+    /// Returns the number of extents that may be requested at once.
+    fn room(mut pace: Pace, may_burst: bool) -> u64 {
+        pace.allow_burst(may_burst);
+        while pace.has_room() {
+            let batch = pace.batch();
+            pace.sent(Duration::ZERO, batch);
+        }
+        pace.outstanding_bytes() / EXTENT_SIZE
+    }
+
+    #[test]
+    fn only_a_link_faster_than_a_gigabit_bursts() {
+        let gigabit = measured(Duration::from_micros(524));
+        assert_eq!(room(gigabit, true), 2);
+
+        let faster = measured(Duration::from_micros(200));
+        assert_eq!(room(faster.clone(), false), 2);
+        assert_eq!(room(faster, true), 32);
     }
 }

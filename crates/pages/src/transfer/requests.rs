@@ -29,6 +29,8 @@ struct Request {
     /// When the last response arrived or, before the first, when the request was sent.
     progress: Duration,
     has_response: bool,
+    /// When the first extent was received, if that was reported before its verification.
+    received: Option<Duration>,
     timer: Duration,
 }
 
@@ -76,7 +78,16 @@ impl Transfer {
         let timer = self.now + self.config.stall;
         self.timers.insert((timer, Timer::Request(id)));
         let awaited = extents.clone();
-        let request = Request { source, urgency, awaited, sent: self.now, progress: self.now, has_response: false, timer };
+        let request = Request {
+            source,
+            urgency,
+            awaited,
+            sent: self.now,
+            progress: self.now,
+            has_response: false,
+            received: None,
+            timer,
+        };
         self.requests.in_flight.insert(id, request);
         self.commands.push_back(Command::Send { request: id, source, extents, urgency });
         id
@@ -85,8 +96,20 @@ impl Transfer {
     /// Returns the outstanding request for `extent`, if the extent is still awaited.
     pub(super) fn pending(&self, id: RequestId, extent: ExtentId) -> Option<Pending> {
         let request = self.requests.in_flight.get(&id).filter(|request| request.awaited.contains(&extent))?;
-        let Request { source, urgency, sent, has_response, .. } = *request;
-        Some(Pending { source, urgency, age: self.now.saturating_sub(sent), is_first: !has_response })
+        let Request { source, urgency, sent, has_response, received, .. } = *request;
+        let age = received.unwrap_or(self.now).saturating_sub(sent);
+        Some(Pending { source, urgency, age, is_first: !has_response })
+    }
+
+    /// Records that a request has made progress, though none of its extents can be reported yet.
+    pub(super) fn note_received(&mut self, id: RequestId) {
+        let Some(request) = self.requests.in_flight.get_mut(&id) else { return };
+        request.received = request.received.or(Some(self.now));
+        request.progress = self.now;
+
+        if let Some(source) = self.sources.get_mut(request.source) {
+            source.progress = self.now;
+        }
     }
 
     /// Stops awaiting `extent`. Returns whether the request is still in flight for other extents.
