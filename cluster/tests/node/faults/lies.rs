@@ -98,8 +98,6 @@ fn real_forks_succeed_once_the_only_holder_stops_lying() {
 /// Negative control: with verification disabled, the first test's check does detect falsified pages.
 #[test]
 fn real_children_see_falsified_pages_without_verification() {
-    // A settling image is verified as a whole, which may detect the corruption before the children do. The memory limit makes
-    // settling unlikely, but pages in use cannot be evicted, so either can happen first.
     let stage = Stage::new(seed(), &["--no-stream", "--no-replay", "--host-image-memory", "1MiB"], "verification");
     let liar = Liar::start(stage.source(), stage.source_address(), &[stage.destination()]);
     for _ in 0..20 {

@@ -342,7 +342,7 @@ impl Fetch {
         let this = Rc::clone(self);
         self.tasks.spawn(async move {
             let (host_image, image) = (Arc::clone(&this.host_image), Arc::clone(&this.image));
-            // Settling reads the whole image, so run it on a blocking thread. Later images need the manifest to share its memory.
+            // Settling unmaps and seals the image, so run it on a blocking thread. Later images need the manifest to share its memory.
             let settling =
                 move || host_image.settle().inspect(|()| drop(host_image.stored().is_none().then(|| image.manifest())));
             let settled = tokio::task::spawn_blocking(settling).await;

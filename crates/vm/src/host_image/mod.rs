@@ -27,7 +27,7 @@
 //! - The memfd is mapped only by children, which register the mapping with their userfaultfd before they touch it, and by the
 //!   pager's alias, which is registered too. Other readers use `pread`, which creates no page, and check the presence before
 //!   and after.
-//! - A settled host image is an ordinary image: fully resident, checked against its hash pages once more, and sealed.
+//! - A settled host image is an ordinary image: fully resident, checked for pages that the pager did not place, and sealed.
 //!
 //! The disk never enters a memfd. Disk extents that arrive from other hosts are put into the store.
 

@@ -14,15 +14,24 @@ use crate::memfd;
 const SEAL_ATTEMPTS: u32 = 200;
 
 impl HostImage {
-    /// Turns a fully resident host image into an ordinary image: checks all of its memory against the hash pages, and seals it.
-    /// Takes time in proportion to the image, so the pager's thread must not call it.
+    /// Turns a fully resident host image into an ordinary image: checks that it has only verified pages, and seals it. Takes time
+    /// in proportion to the image, so the pager's thread must not call it.
     ///
     /// # Errors
     /// If an extent is absent, verification fails or sealing fails. The host image stays usable unless it is poisoned.
     pub fn settle(&self) -> Result<(), SettleError> {
-        for (number, region) in self.regions.iter().enumerate() {
-            self.check_region(number, region)?;
+        if let Some((region, extent)) = self.first_absent() {
+            return Err(SettleError::Absent { region, extent });
         }
+
+        // A page is verified before it is placed, and placing never replaces a page. So the content needs no second check,
+        // unless the memfd has other pages than those (docs/decisions/0011-userfaultfd.md).
+        for (number, region) in self.regions.iter().enumerate() {
+            if !self.has_only_placed_pages(region) {
+                self.check_region(number, region)?;
+            }
+        }
+
         let mut aliases = self.lock_aliases();
         if let Some(ended) = self.failed.get() {
             return Err(SettleError::Poisoned(ended.detail.clone()));
@@ -58,6 +67,14 @@ impl HostImage {
         if wrong && self.failed.get().is_none() {
             self.poison("the image contains pages that the pager did not place".to_owned());
         }
+    }
+
+    /// Whether a region's memfd has exactly as many pages as the pager has placed.
+    fn has_only_placed_pages(&self, region: &Region) -> bool {
+        // Neither count changes while the lock is held.
+        let _aliases = self.lock_aliases();
+        let placed = region.presence.page_count() * types::PAGE_SIZE;
+        memfd::stored_bytes(region.layer.memfd()).is_ok_and(|there| there == placed)
     }
 
     /// Checks a region's memory against its digests, and poisons the host image if they differ.
