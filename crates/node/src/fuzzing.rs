@@ -3,7 +3,7 @@
 
 use agent::protocol::{Exit, Failed, FromAgent, Outcome, Phase, Step, encode, receive};
 
-use super::offer::About;
+use super::offer::{About, Changes};
 
 /// A fuzz target: its name, which is also the name of its corpus, and its body.
 pub type Target = (&'static str, fn(&[u8]));
@@ -11,11 +11,15 @@ pub type Target = (&'static str, fn(&[u8]));
 /// All fuzz targets of this crate.
 pub const TARGETS: [Target; 4] = [("dns", dns), ("firewall", firewall), ("about_image", about), ("from_agent", from_agent)];
 
-/// Fuzzes the parser of the metadata that another node sends along with an image's header (its head).
+/// Fuzzes the parsers of the metadata and the changed digests that another node sends along with an image's header (its head).
 pub fn about(bytes: &[u8]) {
     let about = About::decode(bytes);
     assert_ne!(about.pattern_pages, Some(0), "verifying zero pages proves nothing");
     assert_eq!(About::decode(&about.encode()), about);
+
+    if let Some(changes) = Changes::decode(bytes) {
+        assert_eq!(changes.encode().and_then(|again| Changes::decode(&again)), Some(changes));
+    }
 }
 
 /// Fuzzes the DNS query and response parsers. The query that is sent upstream must contain the same name that was checked

@@ -10,6 +10,7 @@
 //! holder.
 
 mod about;
+mod changes;
 mod content;
 mod sent;
 
@@ -31,6 +32,7 @@ use vm::host_image::EXTENT_LEN;
 use super::metrics::{self, PageBytes};
 use super::pager::Handle;
 pub(crate) use about::About;
+pub(crate) use changes::Changes;
 pub(crate) use content::Content;
 use sent::{Origin, Sent};
 
@@ -211,6 +213,7 @@ impl ImageServer {
         let head = manifest.head().encode().map_err(|error| Refusal::new(RefusalCode::Failed, error))?;
         let mut related = self.lock().sent.before(peer.node, offered.origin);
         related.truncate(RELATED_MAX);
+        let changes = related.first().and_then(|earlier| self.changes_since(tenant, *earlier, &manifest));
         let about = About { pattern_pages: offered.pattern_pages, sends_patches: true, related };
         let about = Blob::new(about.encode()).expect("metadata fits into a blob");
         let is_complete = offered.content.arriving().is_none();
@@ -223,7 +226,7 @@ impl ImageServer {
         };
         let soon: Vec<_> =
             first.iter().copied().chain(inherited.iter().map(|run| (usize::from(run.region), run.start))).collect();
-        let hash_pages = Opened::pages_ahead(first_hash_pages(&manifest, &soon));
+        let hash_pages = Opened::pages_ahead(changes.into_iter().chain(first_hash_pages(&manifest, &soon)));
         let mut state = self.lock();
         // Check the peer's trust again, since it may have been revoked during hashing. Holding the state lock excludes a
         // concurrent revocation.
@@ -252,6 +255,17 @@ impl ImageServer {
             hash_pages,
             about,
         })
+    }
+
+    /// Encodes the digests in which an image differs from an earlier branch, if that is in memory.
+    fn changes_since(&self, tenant: &Tenant, earlier: Digest, manifest: &Manifest) -> Option<HashPageBytes> {
+        let Content::Open(earlier) = self.catalogue.find_base(tenant, earlier)?.content else { return None };
+        let earlier = earlier.made_manifest()?;
+
+        let regions = earlier.head().regions.len().min(manifest.head().regions.len());
+        let pairs = (0..regions).flat_map(|region| earlier.pages(region).iter().zip(manifest.pages(region)));
+        let encoded = Changes::between(pairs).encode()?;
+        Blob::new(encoded).ok()
     }
 
     async fn extent(

@@ -45,6 +45,14 @@ impl Base {
         }
     }
 
+    /// Returns the base, if it is in memory.
+    pub(super) fn resident(&self) -> Option<Arc<Image>> {
+        match self {
+            Self::Resident(image) => image.upgrade(),
+            Self::None | Self::Stored(_) => None,
+        }
+    }
+
     /// Returns the base's versions of these extents of RAM, or `None` if it lacks one.
     pub(super) async fn originals(self, ids: Vec<ExtentId>) -> Option<Originals> {
         match self {

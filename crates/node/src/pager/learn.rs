@@ -1,7 +1,7 @@
 //! Background work of a fetch: collects the digests of all extents, supplies extents that are zero or exist in other local
 //! images, and reports to the holders which extents children touch first.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use pages::transfer::{ExtentId, SourceId};
 use pages::wire::{Hints, LeaseToken, Opened};
 use store::StoredImage;
 use types::manifest::{HASH_PAGE_DIGESTS, WorkingSetRun};
-use types::{Digest, ExtentIndex};
+use types::{Digest, ExtentIndex, HashPage, Manifest};
 use vm::image::{Image, SaveError};
 
 use super::base::Base;
@@ -36,13 +36,16 @@ const STREAM_DELAY: Duration = Duration::from_millis(50);
 const REPLAYED_AT_ONCE: usize = 4;
 const PREFETCH_DELAY: Duration = Duration::from_millis(3);
 /// If at most this many extents differ from the base, all are prefetched at once: a branch uses what its parent has just changed.
-const CHANGED_MAX: usize = 256;
+const CHANGED_MAX: usize = 1024;
 /// Delays between successive reports to the image's holders of the extents that children have accessed.
 const REPORT_DELAYS: [Duration; 3] = [Duration::from_secs(2), Duration::from_secs(10), Duration::from_secs(60)];
 
 impl Fetch {
     /// Starts the background tasks that prefetch, collect digests and report hints.
     pub(super) fn begin(self: &Rc<Self>, hints: &[WorkingSetRun]) {
+        let changes = self.few_changes();
+        let has_few_changes = changes.is_some();
+
         if self.shared.settings.replays {
             let regions = &self.host_image.head().regions;
             // Prefetch the hinted extents before the working set recorded in the image's head. The hints are ordered by first
@@ -61,11 +64,8 @@ impl Fetch {
             let (stored, remote): (Vec<_>, Vec<_>) = extents.partition(|id| self.is_in_store(*id));
             let (mut extents, now) = (remote.into_iter(), self.shared.now());
             // Patches are small, so they take little from the fork.
-            let (at_once, changed) = match &self.state.borrow().base {
-                Base::None => (REPLAYED_AT_ONCE, Vec::new()),
-                Base::Resident(_) => (usize::MAX, self.few_changes()),
-                Base::Stored(_) => (usize::MAX, Vec::new()),
-            };
+            let at_once = if matches!(self.state.borrow().base, Base::None) { REPLAYED_AT_ONCE } else { usize::MAX };
+            let changed = changes.unwrap_or_default();
             self.state.borrow_mut().transfer.replay(now, extents.by_ref().take(at_once).chain(changed));
             let (rest, replaying): (Vec<_>, _) = (extents.collect(), Rc::clone(self));
             self.tasks.spawn(async move {
@@ -76,27 +76,63 @@ impl Fetch {
                 replaying.prefetch_from_store(stored);
             });
         }
+
+        // Extents that are requested at once need not be searched for in other images.
+        let searches = !(has_few_changes && self.shared.settings.replays);
         let (learning, reporting) = (Rc::clone(self), Rc::clone(self));
-        self.tasks.spawn(async move { learning.learn().await });
+        self.tasks.spawn(async move { learning.learn(searches).await });
         *self.reported.before.borrow_mut() = hints.to_vec();
         self.tasks.spawn(async move { reporting.report_hints().await });
         self.tasks.spawn(Rc::clone(self).complete_from_copy());
         self.pump();
     }
 
-    /// Returns the absent extents of RAM, or none if there are more than [`CHANGED_MAX`].
-    fn few_changes(&self) -> Vec<ExtentId> {
-        let regions =
-            (0u8..).take(self.host_image.head().regions.len()).filter(|region| !self.host_image.is_disk(usize::from(*region)));
-        let extents = regions.flat_map(|region| {
-            self.host_image
-                .data_extents(usize::from(region))
-                .flatten()
-                .map(move |extent| ExtentId { region, extent: ExtentIndex(extent) })
+    /// Returns the absent extents that differ from a resident base: those of RAM, then those of the disk if they fit too. Returns
+    /// `None` without such a base, or if RAM has more than [`CHANGED_MAX`].
+    fn few_changes(&self) -> Option<Vec<ExtentId>> {
+        let base = self.state.borrow().base.resident()?.made_manifest()?;
+        let mut changed = Vec::new();
+
+        for (region, of) in (0u8..).zip(&self.host_image.head().regions) {
+            let number = usize::from(region);
+            if of.is_disk() {
+                let of_disk = self.disk_changes(region, &base);
+                if changed.len() + of_disk.len() <= CHANGED_MAX {
+                    changed.extend(of_disk);
+                }
+                continue;
+            }
+
+            for extent in self.host_image.data_extents(number).flatten().map(ExtentIndex) {
+                let id = ExtentId { region, extent };
+                if !self.is_unchanged(id, &base) && !self.host_image.has(number, extent) {
+                    changed.push(id);
+                }
+                if changed.len() > CHANGED_MAX {
+                    return None;
+                }
+            }
+        }
+        Some(changed)
+    }
+
+    /// Returns the extents of the disk that differ from `base`, as far as their digests are known, and that the store lacks. Stops
+    /// after more than [`CHANGED_MAX`].
+    fn disk_changes(&self, region: u8, base: &Manifest) -> Vec<ExtentId> {
+        let number = usize::from(region);
+        let disk = &self.host_image.head().regions[number];
+        let Some(earlier) = base.head().regions.get(number) else { return Vec::new() };
+
+        let pairs = disk.hash_pages.iter().zip(&earlier.hash_pages).enumerate();
+        let changed_pages = pairs.filter(|(_, (new, old))| new != old).map(|(page, _)| page);
+        let extents = changed_pages.flat_map(|page| {
+            let first = HashPage::first_extent(page).0;
+            (first..first + disk.page_len(page)).map(move |extent| ExtentId { region, extent: ExtentIndex(extent) })
         });
-        let absent: Vec<_> =
-            extents.filter(|id| !self.host_image.has(usize::from(id.region), id.extent)).take(CHANGED_MAX + 1).collect();
-        if absent.len() > CHANGED_MAX { Vec::new() } else { absent }
+
+        let is_known = |id: &ExtentId| self.host_image.digest_of(number, id.extent).is_some();
+        let is_missing = |id: &ExtentId| !self.is_unchanged(*id, base) && !self.host_image.has(number, id.extent);
+        extents.filter(is_known).filter(is_missing).take(CHANGED_MAX + 1).collect()
     }
 
     /// Stores the hash pages (blocks of extent digests) that a holder sent when the image was opened. Invalid pages are
@@ -128,7 +164,7 @@ impl Fetch {
         }
     }
 
-    async fn learn(self: Rc<Self>) {
+    async fn learn(self: Rc<Self>, searches: bool) {
         // Leave the CPU to the fork at first. If a child needs an extent's digest during this delay, the digest is requested on
         // demand.
         tokio::time::sleep(PREFETCH_DELAY).await;
@@ -140,7 +176,9 @@ impl Fetch {
             let requests = missing.into_iter().map(|(region, page, _)| self.request_hash_page(region, page));
             futures_util::future::join_all(requests).await;
         }
-        self.find_elsewhere().await;
+        if searches {
+            self.find_elsewhere().await;
+        }
         tokio::time::sleep(STREAM_DELAY).await;
         self.supply_all().await;
         let now = self.shared.now();
@@ -216,13 +254,24 @@ impl Fetch {
                 }
             }
             let mut found = HashMap::new();
+            // Branches of one machine share most of their hash pages.
+            let mut searched = HashSet::new();
             for image in others.into_iter().filter(|image| image.id() != own) {
+                if wanted.is_empty() {
+                    break;
+                }
+
                 // The image is already hashed, so this is fast.
                 let Ok(manifest) = image.manifest() else { continue };
                 for region in 0..image.regions().len() {
-                    for (extent, digest) in manifest.data(region) {
-                        for id in wanted.remove(&digest).into_iter().flatten() {
-                            found.insert(id, (Arc::clone(&image), region, extent));
+                    for (number, page) in manifest.pages(region).iter().enumerate() {
+                        if !searched.insert(page.digest()) {
+                            continue;
+                        }
+                        for (extent, digest) in page.data(number) {
+                            for id in wanted.remove(&digest).into_iter().flatten() {
+                                found.insert(id, (Arc::clone(&image), region, extent));
+                            }
                         }
                     }
                 }

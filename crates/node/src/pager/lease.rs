@@ -19,7 +19,7 @@ use vm::image::{Image, LoadError};
 use super::super::cpu::load_error;
 use super::super::engine::{EngineError, ErrorKind, SourceState};
 use super::super::metrics::{self, OpenStages};
-use super::super::offer::About;
+use super::super::offer::{About, Changes};
 use super::base::{Base, StoredBase};
 use super::feed::Feed;
 use super::fetch::Fetch;
@@ -48,16 +48,28 @@ pub(super) fn open_error(error: OpenError, image: &Digest, node: NodeId) -> Engi
     EngineError { kind, message: error.to_string(), remedy: error.remedy().to_owned() }
 }
 
-/// Returns hash pages of a remote image: those that it shares with a base, and the others of its RAM, which are fetched.
+/// Returns hash pages of a remote image: those that it shares with possible bases, those that follow from the holder's changes
+/// to them, and the others of its RAM, which are fetched.
 /// With all pages of its RAM, the image can map the memory of another. Without them it is fetched like any other image.
 async fn pages_beside(
-    manifest: &Manifest,
+    manifests: &[&Manifest],
     (digest, head): (Digest, &Head),
     (link, opened): (&Link, &Opened),
 ) -> HashMap<Digest, Arc<HashPage>> {
-    let shared = (0..manifest.head().regions.len()).flat_map(|region| manifest.pages(region));
-    let mut pages: HashMap<Digest, Arc<HashPage>> = shared.map(|page| (page.digest(), Arc::clone(page))).collect();
-    let given = opened.hash_pages.clone().into_vec();
+    let mut pages: HashMap<Digest, Arc<HashPage>> = HashMap::new();
+    for manifest in manifests {
+        for page in (0..manifest.head().regions.len()).flat_map(|region| manifest.pages(region)) {
+            pages.entry(page.digest()).or_insert_with(|| Arc::clone(page));
+        }
+    }
+
+    if let Some(changes) = opened.hash_pages.iter().find_map(|bytes| Changes::decode(bytes)) {
+        for page in changes.apply(&pages) {
+            pages.insert(page.digest(), page);
+        }
+    }
+
+    let given: HashMap<Digest, _> = opened.hash_pages.iter().map(|bytes| (Digest::of(bytes), bytes)).collect();
     let mut requests = FuturesUnordered::new();
     for (number, region) in (0u8..).zip(&head.regions).filter(|(_, region)| !region.is_disk()) {
         for (index, expected) in (0u32..).zip(&region.hash_pages) {
@@ -66,7 +78,7 @@ async fn pages_beside(
             if pages.contains_key(expected) || HashPage::zeros(count).digest() == *expected {
                 continue;
             }
-            match given.iter().find_map(|bytes| decode(bytes)) {
+            match given.get(expected).and_then(|bytes| decode(bytes)) {
                 Some(page) => drop(pages.insert(*expected, page)),
                 None => requests.push(async move {
                     decode(&link.hash_page(&opened.lease, digest, number, index, SHARING_TIMEOUT).await.ok()?)
@@ -111,16 +123,22 @@ impl Fetch {
                     continue;
                 }
             };
-            shared.admit(&head)?;
             let about = About::decode(&opened.about);
             let related = about.related.iter().filter_map(|other| shared.library.whole(&(tenant.clone(), *other)));
             let bases: Vec<Arc<Image>> = shared.library.resident_ancestor(tenant, &head).into_iter().chain(related).collect();
+            if bases.is_empty() {
+                shared.admit(head.ram_data_bytes())?;
+            }
             let stored =
                 if bases.is_empty() { StoredBase::find(&*shared.library, tenant, &head, SHARING_TIMEOUT).await } else { None };
-            let resident = bases.first().and_then(|base| base.made_manifest());
-            let pages = match resident.as_deref().or(stored.as_ref().map(|stored| &stored.manifest)) {
-                Some(manifest) => pages_beside(manifest, (*digest, &head), (&link, &opened)).await,
-                None => HashMap::new(),
+
+            let resident: Vec<Arc<Manifest>> = bases.iter().filter_map(|base| base.made_manifest()).collect();
+            let manifests: Vec<&Manifest> =
+                resident.iter().map(|manifest| &**manifest).chain(stored.as_ref().map(|stored| &stored.manifest)).collect();
+            let pages = if manifests.is_empty() {
+                HashMap::new()
+            } else {
+                pages_beside(&manifests, (*digest, &head), (&link, &opened)).await
             };
             let base = closest(bases, &head, &pages);
             // An image without a disk does not depend on the store.
@@ -133,6 +151,10 @@ impl Fetch {
             let parts =
                 HostImage::open_remote(shared.pool.host(), (*digest, head), Local { hold, base: base.as_deref(), pages }, feed);
             let parts = parts.map_err(|error| open_error(error, digest, shared.settings.node))?;
+            if base.is_some() {
+                // The image has taken no memory so far, and needs none for the extents that it maps from its base.
+                shared.admit(parts.0.data_bytes())?;
+            }
             let placed = shared.now();
             let fetch = Self::new(shared, key.clone(), parts, about);
             fetch.state.borrow_mut().base = match (base, stored) {

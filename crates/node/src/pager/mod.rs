@@ -263,9 +263,9 @@ impl Shared {
         self.began.elapsed()
     }
 
-    /// Rejects an image that does not fit into the host's free memory, unless `host_image_bytes` limits its memory.
-    fn admit(&self, head: &Head) -> Result<(), EngineError> {
-        let needed = head.ram_data_bytes() + RESERVE_BYTES;
+    /// Rejects an image whose own `data_bytes` do not fit into the host's free memory, unless `host_image_bytes` limits its memory.
+    fn admit(&self, data_bytes: u64) -> Result<(), EngineError> {
+        let needed = data_bytes + RESERVE_BYTES;
         let available = vm::host::available_memory().unwrap_or(u64::MAX);
         if self.settings.host_image_bytes.is_some() || needed <= available {
             return Ok(());

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use pages::transfer::ExtentId;
-use types::{Digest, EXTENT_LEN, EXTENT_SIZE};
+use types::{Digest, EXTENT_LEN, EXTENT_SIZE, HashPage, Manifest};
 use vm::host_image::PublishError;
 use vm::image::manifest::Content;
 
@@ -55,11 +55,30 @@ impl Fetch {
         digest.zip(self.host_image.hold()).is_some_and(|(digest, hold)| hold.contains(digest))
     }
 
+    /// Whether an extent's digest is known, and the same extent of `base` has it too.
+    pub(super) fn is_unchanged(&self, id: ExtentId, base: &Manifest) -> bool {
+        let region = usize::from(id.region);
+        // The image's head comes from another node, and may have other regions than its base.
+        if region >= base.head().regions.len() {
+            return false;
+        }
+
+        let (page, position) = HashPage::position(id.extent);
+        let earlier = base.pages(region).get(page).and_then(|page| page.extents().get(position)).copied();
+        earlier.is_some() && earlier == self.host_image.digest_of(region, id.extent)
+    }
+
     /// Reads an extent from another open image that has its content, unless it was evicted there.
     fn read_from_memory(&self, id: ExtentId) -> Option<Vec<u8>> {
         let state = self.state.borrow();
         let in_copy = state.copy.upgrade().map(|copy| (copy, usize::from(id.region), id.extent));
-        let (image, region, extent) = in_copy.or_else(|| state.elsewhere.get(&id).cloned())?;
+        let in_base = || {
+            let base = state.base.resident()?;
+            let manifest = base.made_manifest()?;
+            self.is_unchanged(id, &manifest).then_some((base, usize::from(id.region), id.extent))
+        };
+        let (image, region, extent) = in_copy.or_else(in_base).or_else(|| state.elsewhere.get(&id).cloned())?;
+
         let mut bytes = Box::new([0; EXTENT_LEN]);
         (image.read_resident(region, extent, &mut bytes).ok()? == Content::Data).then(|| Vec::from(bytes as Box<[u8]>))
     }
