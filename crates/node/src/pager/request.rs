@@ -32,6 +32,12 @@ impl Fetch {
             let now = self.shared.now();
             return self.state.borrow_mut().transfer.ended(now, request);
         };
+
+        // Networks with jumbo frames are rarely as slow as 1 Gbit/s.
+        if urgency == Urgency::Stream && link.has_jumbo_packets() {
+            self.state.borrow_mut().transfer.expect_fast_link(source);
+        }
+
         let extents_request = ExtentsRequest { lease, image: self.key.1, urgency, extents: wanted, may_compress };
         if urgency == Urgency::Demand {
             let mut state = self.state.borrow_mut();

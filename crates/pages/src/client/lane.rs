@@ -99,6 +99,13 @@ impl Lane {
         self.established().map(|(connection, _)| connection.rtt())
     }
 
+    /// Returns the mean size of the packets that the connection has received, if connected.
+    pub(crate) fn mean_packet_bytes(&self) -> Option<u64> {
+        let (connection, _) = self.established()?;
+        let received = connection.stats().udp_rx;
+        received.bytes.checked_div(received.datagrams)
+    }
+
     /// Returns the established connection, or connects.
     pub(crate) async fn connection(self: &Arc<Self>) -> Result<quinn::Connection, LinkError> {
         self.is_used.store(true, Ordering::Relaxed);

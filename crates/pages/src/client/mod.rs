@@ -41,6 +41,7 @@ pub(crate) const CLOSE_DONE: VarInt = VarInt::from_u32(0);
 
 /// Index of the sockets that carry everything but bulk data.
 const MAIN_SOCKET: usize = 0;
+const ETHERNET_MTU: u64 = 1500;
 
 /// A QUIC client that can connect to any number of nodes. Clones share its sockets.
 #[derive(Clone)]
@@ -245,6 +246,12 @@ impl Link {
     #[must_use]
     pub fn round_trip(&self) -> Option<Duration> {
         self.inner.demand.round_trip()
+    }
+
+    /// Whether prefetched extents arrive in packets larger than Ethernet's.
+    #[must_use]
+    pub fn has_jumbo_packets(&self) -> bool {
+        self.inner.bulk[self.flow].mean_packet_bytes().is_some_and(|bytes| bytes > ETHERNET_MTU)
     }
 
     /// Opens the connections for demand and prefetch requests in advance, so that the first request does not wait for a

@@ -187,6 +187,13 @@ impl Transfer {
         self.sources.get_mut(source).into_iter().for_each(|source| source.pace.open_window());
     }
 
+    /// Reports a sign that the link to a source is faster than 1 Gbit/s. A lower measured rate is then put down to the processors.
+    pub fn expect_fast_link(&mut self, source: SourceId) {
+        if let Some(source) = self.sources.get_mut(source) {
+            source.pace.expect_fast_link();
+        }
+    }
+
     /// Allows a quarantined holder to be added again.
     pub fn end_quarantine(&mut self, source: SourceId) {
         self.sources.end_quarantine(source);

@@ -42,6 +42,8 @@ const INTERVAL_MIN: Duration = Duration::from_millis(4);
 const INITIAL_WINDOW: u64 = 8 * EXTENT_SIZE;
 /// Link rate in bytes per second from which the stream may burst. It leaves a margin for overestimating 1 Gbit/s.
 const BURST_RATE_MIN: u64 = 150_000_000;
+/// Like `BURST_RATE_MIN`, for a link that is probably faster than it measures, because busy processors limit a small window.
+const EXPECTED_BURST_RATE_MIN: u64 = 50_000_000;
 const SAMPLES: usize = 8;
 /// Number of classes into which extents are grouped by wire size. Round-trip times are compared only within a class, because
 /// well-compressed extents arrive sooner.
@@ -57,6 +59,8 @@ pub(super) struct Pace {
     burst_window_bytes: u64,
     /// Whether the window is at least `burst_window_bytes`.
     is_bursting: bool,
+    /// Link rate in bytes per second from which the stream may burst.
+    burst_rate_min: u64,
     /// Whether the window is still in slow start, which ends when queueing is first detected.
     is_starting: bool,
     /// Initial window of the stream, in bytes; `None` once the stream has started.
@@ -85,6 +89,7 @@ impl Pace {
             window_bytes: INITIAL_WINDOW.min(config.window_max_bytes),
             burst_window_bytes: config.burst_window_bytes.min(config.window_max_bytes),
             is_bursting: false,
+            burst_rate_min: BURST_RATE_MIN,
             is_starting: true,
             stream_window_bytes: Some(config.stream_window_first_bytes),
             round: Duration::ZERO,
@@ -124,7 +129,12 @@ impl Pace {
 
     /// Starts or ends a burst. It starts only if the link is fast.
     pub(super) fn allow_burst(&mut self, is_allowed: bool) {
-        self.is_bursting = is_allowed && self.link_bytes_per_second().is_some_and(|rate| rate >= BURST_RATE_MIN);
+        self.is_bursting = is_allowed && self.link_bytes_per_second().is_some_and(|rate| rate >= self.burst_rate_min);
+    }
+
+    /// Lets the stream burst at a lower measured rate.
+    pub(super) fn expect_fast_link(&mut self) {
+        self.burst_rate_min = EXPECTED_BURST_RATE_MIN;
     }
 
     /// Skips the replay's slow start.
@@ -265,5 +275,14 @@ mod tests {
         let faster = measured(Duration::from_micros(200));
         assert_eq!(room(faster.clone(), false), 2);
         assert_eq!(room(faster, true), 32);
+    }
+
+    #[test]
+    fn a_link_that_should_be_fast_bursts_unless_it_is_slow() {
+        for (interval_us, extents) in [(700, 32), (5000, 2)] {
+            let mut pace = measured(Duration::from_micros(interval_us));
+            pace.expect_fast_link();
+            assert_eq!(room(pace, true), extents);
+        }
     }
 }

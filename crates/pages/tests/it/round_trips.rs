@@ -269,11 +269,14 @@ async fn only_a_reader_that_accepts_jumbo_packets_gets_them() {
         let lease = link.open(&Tenant::default_tenant(), image.digest(), TIMEOUT).await.unwrap().lease;
 
         // The holder probes for larger packets between responses.
+        let mut wanted = request(&lease, image.digest(), 2..4);
+        wanted.urgency = Urgency::Stream;
         for _ in 0..40 {
-            fetch(&link, &request(&lease, image.digest(), 2..4)).await.1.unwrap();
+            fetch(&link, &wanted).await.1.unwrap();
         }
 
         let sent = relay.counters().to_client;
         assert_eq!(sent.received_bytes / sent.received > 1500, accepts_jumbo_packets, "{sent:?}");
+        assert_eq!(link.has_jumbo_packets(), accepts_jumbo_packets);
     }
 }
