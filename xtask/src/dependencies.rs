@@ -27,7 +27,8 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("docker", &["types", "agent", "api", "rootfs", "dockerfile"]),
     ("artifact", &["types", "store", "identity", "api", "rootfs"]),
     ("bucket", &["types", "store"]),
-    ("node", &["types", "store", "vm", "identity", "pages", "control", "agent", "api"]),
+    ("paging", &["types", "store", "vm", "identity", "pages", "control", "api"]),
+    ("node", &["types", "store", "vm", "identity", "pages", "paging", "control", "agent", "api"]),
     ("membership", &["types", "identity", "pages", "control", "agent", "api", "node", "consensus"]),
     ("tenants", &["types", "identity", "control", "api", "node", "membership"]),
     (
@@ -155,6 +156,7 @@ const MAY_NOT_USE: &[(&str, &[&str])] = &[
     ("control", &["tokio", "quinn", "openraft", "redb", "rustix", "libc", "fastrand", "rand"]),
     ("api", &["axum", "tower", "quinn", "kvm-ioctls", "vm-memory", "openraft", "redb"]),
     ("rootfs", &["axum", "clap", "kvm-ioctls", "vm-memory", "openraft", "redb"]),
+    ("paging", &["axum", "tower", "hyper", "kvm-ioctls", "vm-memory", "openraft", "redb"]),
     ("node", &["axum", "tower", "hyper", "openraft", "redb"]),
     ("consensus", &["hyper", "quinn"]),
     ("catalog", &["hyper", "quinn", "openraft", "redb", "rustix", "libc", "fastrand", "rand"]),

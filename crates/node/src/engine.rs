@@ -23,13 +23,12 @@ use super::nat::{Nat, Rules};
 pub use error::{EngineError, ErrorKind};
 #[cfg(feature = "bench")]
 pub use facts::Probed;
-pub use facts::{ForkOptions, Forked, ImageFacts, OpenSpec, PoolFacts, Residency, SpareRequest};
-pub use saved::{Holders, Store};
+pub use facts::{ForkOptions, Forked, ImageFacts, PoolFacts, Residency, SpareRequest};
+pub(crate) use paging::RESERVE_BYTES;
+pub use paging::pager::{Holders, OpenSpec};
+pub use saved::Store;
 pub use vm::Ended;
 pub use vm::pool::ForkTimes;
-
-/// Host memory in bytes that images and forks must leave free for other processes.
-pub(crate) const RESERVE_BYTES: u64 = 256 << 20;
 
 /// The machines on one host. The node chooses their IDs.
 pub trait Machines: Send + Sync + 'static {

@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 use api::ErrorCode;
 use metrics::{counter, gauge, histogram};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
+use paging::metrics::{FAULT, HEDGES, OPEN, PAGE_BYTES, POISONED, QUARANTINES, READ_LEASES, fetched_bytes, served_bytes};
 use types::Reason;
 
 use super::engine::{Forked, Freeze, PoolFacts};
@@ -35,18 +36,11 @@ const MACHINES: &str = "farfork_machines";
 const CPU: &str = "farfork_cpu";
 const IMAGES: &str = "farfork_images";
 const SHELLS: &str = "farfork_shells";
-const FAULT: &str = "farfork_fault_seconds";
-const OPEN: &str = "farfork_open_seconds";
-const PAGE_BYTES: &str = "farfork_page_bytes_total";
-const READ_LEASES: &str = "farfork_read_leases";
 const STORE_BYTES: &str = "farfork_store_bytes";
 const STORE_DAMAGED: &str = "farfork_store_damaged_images";
 const SCRUB_OVERDUE: &str = "farfork_store_scrub_overdue_seconds";
 const STORE_CORRUPT: &str = "farfork_store_corrupt_records_total";
 const HOST_IMAGES: &str = "farfork_host_images";
-const QUARANTINES: &str = "farfork_quarantines_total";
-const POISONED: &str = "farfork_poisoned_images_total";
-const HEDGES: &str = "farfork_hedges_total";
 const NODES: &str = "farfork_cluster_nodes";
 const NODES_NEEDED: &str = "farfork_cluster_nodes_needed";
 const WORKERS_WANTED: &str = "farfork_cluster_workers_wanted";
@@ -66,10 +60,8 @@ const STAGE_BUCKETS: &[f64] =
 const FAULT_BUCKETS: &[f64] =
     &[5e-6, 1e-5, 2e-5, 5e-5, 1e-4, 2e-4, 3e-4, 5e-4, 7.5e-4, 1e-3, 2e-3, 5e-3, 1e-2, 2e-2, 5e-2, 0.1, 0.25, 1.0, 5.0, 30.0];
 
-/// Copies of some counters for [`Totals`], because the recorder's counters cannot be read back.
+/// Copy of a counter for [`Totals`], because the recorder's counters cannot be read back.
 static FORKED: AtomicU64 = AtomicU64::new(0);
-static FETCHED_BYTES: AtomicU64 = AtomicU64::new(0);
-static SERVED_BYTES: AtomicU64 = AtomicU64::new(0);
 
 /// Cumulative counters since the process started. Compute rates from the difference between two samples.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -86,8 +78,7 @@ impl Totals {
     /// Returns the current totals.
     #[must_use]
     pub fn now() -> Self {
-        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        Self { forks: read(&FORKED), fetched_bytes: read(&FETCHED_BYTES), served_bytes: read(&SERVED_BYTES) }
+        Self { forks: FORKED.load(Ordering::Relaxed), fetched_bytes: fetched_bytes(), served_bytes: served_bytes() }
     }
 }
 
@@ -219,113 +210,6 @@ pub fn user_connections(now: usize) {
     gauge!(USER_CONNECTIONS).set(as_f64(now));
 }
 
-/// Durations of the consecutive stages of a remote page fault.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct FaultStages {
-    /// Time from the guest's memory access, as far as it is known, until the pager read the fault from the userfaultfd.
-    pub uffd_read: Duration,
-    /// Time from reading the fault until the extent was requested.
-    pub queue: Duration,
-    /// Time from the request until the extent arrived.
-    pub wire: Duration,
-    /// Time taken to verify the extent.
-    pub verify: Duration,
-    /// Time taken to copy the extent's pages into the image's memory.
-    pub publish: Duration,
-    /// Time taken to wake the child.
-    pub wake: Duration,
-}
-
-/// Records the stages of a resolved page fault.
-pub fn fault(stages: &FaultStages) {
-    let FaultStages { uffd_read, queue, wire, verify, publish, wake } = *stages;
-    let total = uffd_read + queue + wire + verify + publish + wake;
-    let named = [
-        ("uffd_read", uffd_read),
-        ("queue", queue),
-        ("wire", wire),
-        ("verify", verify),
-        ("publish", publish),
-        ("wake", wake),
-        ("total", total),
-    ];
-    for (stage, spent) in named {
-        histogram!(FAULT, "stage" => stage).record(spent);
-    }
-}
-
-/// Durations of the consecutive stages of opening a remote image.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct OpenStages {
-    /// Time until a holder responded.
-    pub ask: Duration,
-    /// Time taken to set up the image's memory for fault handling.
-    pub place: Duration,
-    /// Time taken to set up the fetch and its sources.
-    pub plan: Duration,
-}
-
-/// Records the stages of opening a remote image.
-pub fn opened(stages: &OpenStages) {
-    let OpenStages { ask, place, plan } = *stages;
-    for (stage, spent) in [("ask", ask), ("place", place), ("plan", plan), ("total", ask + place + plan)] {
-        histogram!(OPEN, "stage" => stage).record(spent);
-    }
-}
-
-/// Category under which bytes of image memory are counted: how they were obtained, or that they were served.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PageBytes {
-    /// Fetched on demand for a waiting child.
-    Demand,
-    /// Prefetched, because earlier children of the image accessed this memory.
-    Replay,
-    /// Fetched in the background.
-    Stream,
-    /// Served to another node.
-    Served,
-    /// All zeros, so never transferred.
-    Zero,
-    /// Copied from another image on this node instead of being fetched.
-    Local,
-}
-
-impl PageBytes {
-    const ALL: [Self; 6] = [Self::Demand, Self::Replay, Self::Stream, Self::Served, Self::Zero, Self::Local];
-
-    fn name(self) -> &'static str {
-        match self {
-            Self::Demand => "demand",
-            Self::Replay => "replay",
-            Self::Stream => "stream",
-            Self::Served => "served",
-            Self::Zero => "zero",
-            Self::Local => "local",
-        }
-    }
-}
-
-/// Counts bytes of image memory. Fetched bytes are counted after compression.
-pub fn page_bytes(kind: PageBytes, bytes: u64) {
-    counter!(PAGE_BYTES, "kind" => kind.name()).increment(bytes);
-    let total = match kind {
-        PageBytes::Demand | PageBytes::Replay | PageBytes::Stream => &FETCHED_BYTES,
-        PageBytes::Served => &SERVED_BYTES,
-        PageBytes::Zero | PageBytes::Local => return,
-    };
-    total.fetch_add(bytes, Ordering::Relaxed);
-}
-
-/// Records the number of read leases that this node has granted.
-pub fn read_leases_granted(count: usize) {
-    gauge!(READ_LEASES, "state" => "granted").set(as_f64(count));
-}
-
-/// Records a change in the number of read leases that one of this node's threads holds.
-pub fn read_leases_held(before: usize, now: usize) {
-    gauge!(READ_LEASES, "state" => "held").increment(as_f64(now) - as_f64(before));
-}
-
 /// Records the size of the image store, and the number of corrupt records found in it.
 pub fn store(bytes: u64, corrupt_records: u64) {
     gauge!(STORE_BYTES).set(as_f64(usize::try_from(bytes).unwrap_or(usize::MAX)));
@@ -336,21 +220,6 @@ pub fn store(bytes: u64, corrupt_records: u64) {
 pub fn scrub(damaged_images: u64, overdue: std::time::Duration) {
     gauge!(STORE_DAMAGED).set(as_f64(usize::try_from(damaged_images).unwrap_or(usize::MAX)));
     gauge!(SCRUB_OVERDUE).set(overdue.as_secs_f64());
-}
-
-/// Counts a source that was quarantined for sending corrupt data.
-pub fn quarantined() {
-    counter!(QUARANTINES).increment(1);
-}
-
-/// Counts a poisoned host image: a partially fetched image whose memory contains pages that the pager did not write.
-pub fn poisoned() {
-    counter!(POISONED).increment(1);
-}
-
-/// Counts an extent that was requested from a second source because the first was too slow.
-pub fn hedged() {
-    counter!(HEDGES).increment(1);
 }
 
 /// Interval at which [`upkeep`] should be called.
@@ -382,16 +251,13 @@ fn handle() -> &'static PrometheusHandle {
 
 /// Initializes counters to 0. Otherwise Prometheus would first see a counter at 1, and `rate()` would miss that first event.
 fn start_at_zero() {
-    [QUARANTINES, POISONED, HEDGES].into_iter().for_each(|name| counter!(name).increment(0));
-    PageBytes::ALL.into_iter().for_each(|kind| page_bytes(kind, 0));
+    paging::metrics::start_at_zero();
     Reason::ALL.into_iter().for_each(|reason| counter!(ENDS, "reason" => reason.code()).increment(0));
     // There are many failure codes, so only those for a full or broken disk are initialized.
     ["STORE", "STORE_FULL", "AUDIT_FAILED", "LOG_FAILED"]
         .into_iter()
         .for_each(|code| counter!(FAILURES, "code" => code).increment(0));
     ["SUCCESS", "EXIT"].into_iter().for_each(|how| counter!(TASK_ENDS, "how" => how).increment(0));
-    read_leases_granted(0);
-    read_leases_held(0, 0);
     store(0, 0);
 }
 
@@ -402,7 +268,12 @@ fn as_f64(count: usize) -> f64 {
 
 #[cfg(test)]
 mod tests {
+    use paging::metrics::{FaultStages, PageBytes, fault, page_bytes, read_leases_granted, read_leases_held};
+
     use super::*;
+
+    /// The code that records metrics, followed by these tests.
+    const SOURCE: &str = concat!(include_str!("../../paging/src/metrics.rs"), include_str!("metrics.rs"));
 
     #[test]
     fn the_stages_of_a_fault_add_up_to_its_total() {
@@ -437,7 +308,7 @@ mod tests {
             let words = text.split(|c: char| !(c.is_ascii_lowercase() || c == '_')).filter(|word| word.starts_with("farfork_"));
             words.map(|word| word.trim_end_matches("_bucket")).collect::<std::collections::BTreeSet<_>>()
         };
-        let (code, _) = include_str!("metrics.rs").split_once("mod tests").unwrap();
+        let (code, _) = SOURCE.split_once("mod tests").unwrap();
         assert_eq!(names(handbook), names(code));
         for reason in Reason::ALL {
             assert!(handbook.contains(&format!("| `{}` |", reason.code())), "{reason}");
@@ -446,7 +317,7 @@ mod tests {
 
     #[test]
     fn alerts_and_dashboard_use_existing_series_and_labels() {
-        let (code, _) = include_str!("metrics.rs").split_once("mod tests").unwrap();
+        let (code, _) = SOURCE.split_once("mod tests").unwrap();
         let word = |text: &'static str| text.split(|c: char| !(c.is_ascii_lowercase() || c == '_')).next().unwrap();
         let mut series = std::collections::BTreeMap::<String, Vec<&str>>::new();
         for kind in ["counter", "gauge", "histogram"] {

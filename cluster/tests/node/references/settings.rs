@@ -74,7 +74,7 @@ A flag on the command line overrides its environment variable.
 const OTHERS: [(&str, &str); 8] = [
     (
         "FARFORK_LOG",
-        "A node's log level (`error`, `warn`, `info`, `debug`, `trace`), or a filter such as `info,node::pager=debug`. Default: `info`.",
+        "A node's log level (`error`, `warn`, `info`, `debug`, `trace`), or a filter such as `info,paging::pager=debug`. Default: `info`.",
     ),
     ("FARFORK_CONFIG", "Path of the file with [contexts](#contexts-configtoml)."),
     (

@@ -1,6 +1,5 @@
 //! The requests and results of engine calls.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use api::wire::{Source, Stages};
@@ -9,17 +8,6 @@ use vm::pool::ForkTimes;
 use vm::{Class, Ended};
 
 use crate::clock::us;
-
-/// A request to open an image that other nodes hold.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct OpenSpec {
-    /// The image's digest.
-    pub image: Digest,
-    /// The tenant that owns the image.
-    pub tenant: Tenant,
-    /// Nodes that hold all or part of the image; at least one.
-    pub holders: Vec<SocketAddr>,
-}
 
 /// Options of a fork.
 #[derive(Clone, Copy, Debug, Default)]

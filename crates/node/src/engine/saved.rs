@@ -2,18 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use control::state::ImageKey;
 use store::StoredImage;
 use types::{Digest, DiskSize, FullName, Head, ImageId, Tenant};
 
-use super::{EngineError, ImageFacts, OpenSpec, no_guests};
+use super::{EngineError, Holders, ImageFacts, OpenSpec, no_guests};
 use crate::engine::named::SavedImages;
-
-/// Returns the addresses of the other nodes that have a tenant's image. Must not block.
-pub type Holders = Box<dyn Fn(&Tenant, Digest) -> Vec<SocketAddr> + Send + Sync>;
 
 /// Moves images between the host's memory and its store.
 pub trait Store: Send + Sync + 'static {

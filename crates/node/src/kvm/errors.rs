@@ -1,10 +1,11 @@
-//! Converts errors from `vm` and the store into engine errors.
+//! Converts errors from `vm`, the pager and the store into engine errors.
 
+use paging::PagerError;
 use rustix::io::Errno;
-use types::{ImageId, MachineId};
+use types::{ImageId, MachineId, NodeId};
 use vm::disk::DiskError;
-use vm::host_image::AwaitError;
-use vm::image::SaveError;
+use vm::host_image::{AwaitError, OpenError};
+use vm::image::{LoadError, SaveError};
 use vm::pool::PoolError;
 
 use super::super::engine::{EngineError, ErrorKind};
@@ -66,11 +67,35 @@ pub(super) fn unknown_image(image: ImageId) -> EngineError {
     EngineError { kind: ErrorKind::UnknownImage, message, remedy: "`farfork image ls` lists images".to_owned() }
 }
 
+/// Converts an error of the pager. `node` is this node.
+pub(super) fn pager_error(error: PagerError, node: NodeId) -> EngineError {
+    let message = error.to_string();
+    let remedy = error.remedy().to_owned();
+
+    let kind = match error {
+        PagerError::Link(error) => return EngineError::from(*error),
+        PagerError::Store(error) => return EngineError::from(*error),
+        PagerError::Open { image, error } => match *error {
+            OpenError::Unfit(error @ (LoadError::ForeignCpu(_) | LoadError::Store(_))) => {
+                return load_error(error, &image, node);
+            }
+            OpenError::NoDevice => ErrorKind::Host,
+            OpenError::Unfit(_) => ErrorKind::BadImage,
+            OpenError::Step { .. } => ErrorKind::Exhausted,
+        },
+        PagerError::InvalidHead { .. } => ErrorKind::BadImage,
+        PagerError::NoHolder { .. } => ErrorKind::Unreachable,
+        PagerError::NoMemory { .. } | PagerError::TooManyImages { .. } => ErrorKind::Exhausted,
+        PagerError::Start(_) => ErrorKind::Host,
+        PagerError::Stopping => ErrorKind::Stopping,
+    };
+    EngineError { kind, message, remedy }
+}
+
 #[cfg(test)]
 mod tests {
-    use types::{CpuProfile, Digest, FullName, NodeId};
+    use types::{CpuProfile, Digest, FullName};
     use uuid::Uuid;
-    use vm::image::LoadError;
 
     use super::*;
 

@@ -14,7 +14,7 @@ use vm::Class;
 use vm::image::Image;
 use vm::probe::{self, Command};
 
-use super::errors::{load_error, pool_error, save_error, unknown_image, wrong_proof};
+use super::errors::{load_error, pager_error, pool_error, save_error, unknown_image, wrong_proof};
 use super::table::KnownImage;
 use super::{EPOCH, KvmEngine, remote};
 use crate::engine::{EngineError, ErrorKind, Guest, ImageFacts, Images, OpenSpec, Residency};
@@ -104,7 +104,10 @@ impl KvmEngine {
                 .iter()
                 .any(|of| Kind::of(&of.name.name) == Kind::Paused);
             let usage = Usage { working_set: self.working_set(stored), is_resumed, has_ancestor: ancestor.is_some() };
-            self.pager.handle().open_stored(host, stored, ancestor.as_deref(), usage, self.node)
+            self.pager
+                .handle()
+                .open_stored(host, stored, ancestor.as_deref(), usage)
+                .map_err(|error| pager_error(error, self.node))
         } else {
             vm::image::load(host, stored).map_err(|error| load_error(error, &stored.digest(), self.node))
         };

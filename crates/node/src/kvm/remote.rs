@@ -11,7 +11,7 @@ use types::{Digest, Head, ImageId, Tenant};
 use vm::Pool;
 use vm::image::{Image, SaveError};
 
-use super::errors::unknown_image;
+use super::errors::{pager_error, unknown_image};
 use super::table::KnownImage;
 use super::{KvmEngine, Machine, State};
 use crate::engine::{Ended, EngineError, ErrorKind, ImageFacts, OpenSpec, Residency, Store as _};
@@ -107,11 +107,12 @@ pub(super) fn start(
         streams: network.streams,
         replays: network.replays,
         has_one_connection: network.has_one_connection,
-        ..Settings::new(credentials.identity.node(), network.page_deadline)
+        ..Settings::new(crate::cores::count(), network.page_deadline)
     };
     let Credentials { identity, trust } = credentials;
     let table = Arc::new(ImageTable { state: Arc::clone(state), volumes: Arc::clone(volumes) });
-    let pager = Pager::start(settings, identity, trust, pool, &(Arc::clone(&table) as _))?;
+    let pager = Pager::start(settings, identity, trust, pool, &(Arc::clone(&table) as _));
+    let pager = pager.map_err(|error| pager_error(error, identity.node()))?;
     let server = ImageServer::new(table, trust.clone());
     server.fetch_by(pager.handle());
     Ok((pager, server))
@@ -131,10 +132,10 @@ impl KvmEngine {
         {
             return self.keep_stored(&stored, &spec.image);
         }
-        let opened = match self.pager.handle().open(spec.clone()) {
-            Err(EngineError { kind: ErrorKind::Exhausted, .. }) if self.cache.release_all_retained() => {
-                self.pager.handle().open(spec.clone())?
-            }
+
+        let open = || self.pager.handle().open(spec.clone()).map_err(|error| pager_error(error, self.node));
+        let opened = match open() {
+            Err(EngineError { kind: ErrorKind::Exhausted, .. }) if self.cache.release_all_retained() => open()?,
             opened => opened?,
         };
         self.keep(KnownImage::new(opened.image, spec.tenant.clone(), opened.about.pattern_pages))

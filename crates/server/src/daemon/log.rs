@@ -64,6 +64,8 @@ const RENAMED: &[(&str, &str)] = &[
     ("coordinator::volumes", "storage::volumes"),
     ("node::pager::ask", "node::pager::request"),
     ("node::pager::room", "node::pager::evict"),
+    ("node::pager", "paging::pager"),
+    ("node::offer", "paging::offer"),
 ];
 
 /// Log targets of earlier releases that have since been split, as (old name, new names). These take precedence over
@@ -79,6 +81,7 @@ const SPLIT: &[(&str, &[&str])] = &[
         &["machines::checkpoints", "machines::merges", "machines::moves", "machines::rollbacks"],
     ),
     ("farfork", &["farfork", "node", "coordinator", "server", "e2b"]),
+    ("node", &["node", "paging"]),
     ("farfork::cli", &["server::daemon"]),
     (
         "farfork::http",
@@ -202,7 +205,7 @@ mod tests {
         "storage::tags",
         "consensus::disk",
         "coordinator::reconciler",
-        "node::pager",
+        "paging::pager",
         "vm::pool",
     ];
 
@@ -223,11 +226,11 @@ mod tests {
         assert_eq!(selected("farfork::http::audit=debug"), ["server::audit_log"]);
         assert_eq!(selected("farfork::http::e2b=warn,farfork::http=debug"), TARGETS[1..3]);
         assert_eq!(selected("farfork=debug,node=warn"), TARGETS[..8]);
-        assert_eq!(selected("farfork=warn,node=debug"), ["node::pager"]);
+        assert_eq!(selected("farfork=warn,node=debug"), ["paging::pager"]);
         assert_eq!(selected("cluster=debug"), TARGETS[5..8]);
         assert_eq!(selected("coordinator::operations=debug"), ["storage::tags"]);
         assert_eq!(selected("info,cluster::raft=trace"), ["consensus::disk"]);
-        assert_eq!(selected("farfork::node::pager=trace, farfork::api=info"), ["node::pager"]);
+        assert_eq!(selected("farfork::node::pager=trace, farfork::api=info"), ["paging::pager"]);
         assert_eq!(selected("farfork::api=debug"), TARGETS[1..6]);
         assert_eq!(selected("farfork::member::agent=trace,farfork::raft=debug"), TARGETS[6..8]);
     }
@@ -235,7 +238,10 @@ mod tests {
     #[test]
     fn current_targets_and_span_filters_are_kept() {
         assert_eq!(translate_filter("vm=debug,server=trace,openraft=info"), "vm=debug,server=trace,openraft=info");
-        assert_eq!(translate_filter("farfork::node[request{route,caller}]=debug"), "node[request{route,caller}]=debug");
+        assert_eq!(
+            translate_filter("farfork::node::kvm[request{route,caller}]=debug"),
+            "node::kvm[request{route,caller}]=debug"
+        );
     }
 
     #[test]

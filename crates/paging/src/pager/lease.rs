@@ -6,25 +6,25 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::wire::SourceState;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use pages::client::{Link, LinkError};
 use pages::transfer::SourceId;
 use pages::wire::{LeaseToken, Opened, RefusalCode};
-use types::{Digest, HashPage, Head, Manifest, NodeId, RegionHead};
+use types::{Digest, HashPage, Head, Manifest, RegionHead};
 use vm::HostImage;
-use vm::host_image::{Local, OpenError, closest};
-use vm::image::{Image, LoadError};
+use vm::host_image::{Local, closest};
+use vm::image::Image;
 
-use super::super::cpu::load_error;
-use super::super::engine::{EngineError, ErrorKind, SourceState};
+use super::super::PagerError;
 use super::super::metrics::{self, OpenStages};
 use super::super::offer::{About, Changes};
 use super::base::{Base, StoredBase};
 use super::feed::Feed;
 use super::fetch::Fetch;
 use super::source::Source;
-use super::{Key, Shared, list};
+use super::{Key, Shared};
 
 /// Initial delay before retrying a source that refused a lease or was unreachable.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -36,17 +36,6 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 const QUARANTINE: Duration = Duration::from_secs(10);
 /// Maximum time to wait for the hash pages that show which memory an image shares with a resident one.
 const SHARING_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Returns the error for an image that could not be opened. `node` is this node.
-pub(super) fn open_error(error: OpenError, image: &Digest, node: NodeId) -> EngineError {
-    let kind = match error {
-        OpenError::Unfit(error @ (LoadError::ForeignCpu(_) | LoadError::Store(_))) => return load_error(error, image, node),
-        OpenError::NoDevice => ErrorKind::Host,
-        OpenError::Unfit(_) => ErrorKind::BadImage,
-        OpenError::Step { .. } => ErrorKind::Exhausted,
-    };
-    EngineError { kind, message: error.to_string(), remedy: error.remedy().to_owned() }
-}
 
 /// Returns hash pages of a remote image: those that it shares with possible bases, those that follow from the holder's changes
 /// to them, and the others of its RAM, which are fetched.
@@ -95,7 +84,7 @@ async fn pages_beside(
 impl Fetch {
     /// Requests the image's head from all holders at once, and opens the image with the first valid response. Every holder
     /// becomes a source of the fetch.
-    pub(super) async fn open(shared: &Rc<Shared>, key: Key, holders: &[std::net::SocketAddr]) -> Result<Rc<Self>, EngineError> {
+    pub(super) async fn open(shared: &Rc<Shared>, key: Key, holders: &[std::net::SocketAddr]) -> Result<Rc<Self>, PagerError> {
         let (tenant, digest) = &key;
         let links: Vec<Link> = holders.iter().take(super::fetch::SOURCES_MAX).map(|address| shared.link(*address)).collect();
         let timeout = shared.settings.open_deadline;
@@ -110,16 +99,14 @@ impl Fetch {
             let opened = match response {
                 Ok(opened) => opened,
                 Err(error) => {
-                    failures.push(EngineError::from(error));
+                    failures.push(PagerError::Link(Box::new(error)));
                     continue;
                 }
             };
             let head = match Head::decode(&opened.head, *digest) {
                 Ok(head) => head,
                 Err(error) => {
-                    let message = format!("{} sent an invalid head for image {digest}: {error}", link.address());
-                    let remedy = "specify another holder with --from".to_owned();
-                    failures.push(EngineError { kind: ErrorKind::BadImage, message, remedy });
+                    failures.push(PagerError::InvalidHead { holder: link.address(), image: *digest, error: Box::new(error) });
                     continue;
                 }
             };
@@ -143,14 +130,14 @@ impl Fetch {
             let base = closest(bases, &head, &pages);
             // An image without a disk does not depend on the store.
             let hold = match shared.library.store().hold(tenant) {
-                Err(error) if head.regions.iter().any(RegionHead::is_disk) => return Err(error.into()),
+                Err(error) if head.regions.iter().any(RegionHead::is_disk) => return Err(PagerError::Store(Box::new(error))),
                 hold => hold.ok(),
             };
             let asked = shared.now();
             let feed = Arc::new(Feed { key: key.clone(), messages: shared.handle.thread(key.1).clone() });
             let parts =
                 HostImage::open_remote(shared.pool.host(), (*digest, head), Local { hold, base: base.as_deref(), pages }, feed);
-            let parts = parts.map_err(|error| open_error(error, digest, shared.settings.node))?;
+            let parts = parts.map_err(|error| PagerError::Open { image: *digest, error: Box::new(error) })?;
             if base.is_some() {
                 // The image has taken no memory so far, and needs none for the extents that it maps from its base.
                 shared.admit(parts.0.data_bytes())?;
@@ -173,14 +160,8 @@ impl Fetch {
             return Ok(fetch);
         }
         // Return the most informative failure: a refusal rather than an unreachable node.
-        let worst = |error: &EngineError| matches!(error.kind, ErrorKind::Unreachable);
-        failures.sort_by_key(worst);
-        let none = || EngineError {
-            kind: ErrorKind::Unreachable,
-            message: format!("no holder was specified for image {digest} ({})", list(holders)),
-            remedy: "specify a holder with --from HOST:PORT".to_owned(),
-        };
-        Err(failures.into_iter().next().unwrap_or_else(none))
+        failures.sort_by_key(PagerError::is_unreachable);
+        Err(failures.into_iter().next().unwrap_or(PagerError::NoHolder { image: *digest }))
     }
 
     /// Adds a node as a source from which this fetch reads extents.

@@ -15,7 +15,7 @@ use types::{EXTENT_SIZE, ExtentIndex, Reason};
 use vm::host_image::{LoadExtentError, PublishError};
 
 use super::fetch::Fetch;
-use crate::engine::RESERVE_BYTES;
+use crate::RESERVE_BYTES;
 use crate::metrics::{self, PageBytes};
 
 /// Delay before a read is retried after a failure that may pass.

@@ -20,8 +20,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The data of an image. Serving a stored image does not open it.
 #[derive(Clone)]
-pub(crate) enum Content {
+pub enum Content {
+    /// An image that is in memory, or is arriving there.
     Open(Arc<Image>),
+    /// An image that is only in the store.
     Stored(Arc<StoredImage>),
 }
 

@@ -19,7 +19,7 @@ const ENTRY_BYTES: usize = 34;
 
 /// Changes of hash pages: for each, the digest of the earlier page, and the positions and digests that replace its entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Changes(Vec<(Digest, Vec<(u16, Digest)>)>);
+pub struct Changes(Vec<(Digest, Vec<(u16, Digest)>)>);
 
 impl Changes {
     /// Compares pairs of an earlier and a later page. Leaves out the pages whose changes no longer fit into one hash page's size.
@@ -49,7 +49,7 @@ impl Changes {
     }
 
     /// Encodes the changes. Returns `None` if there are none.
-    pub(crate) fn encode(&self) -> Option<Vec<u8>> {
+    pub fn encode(&self) -> Option<Vec<u8>> {
         if self.0.is_empty() {
             return None;
         }
@@ -57,7 +57,7 @@ impl Changes {
     }
 
     /// Decodes a holder's changes. Returns `None` if the bytes are something else, such as a hash page.
-    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
         let changes = Self(postcard::from_bytes(bytes.strip_prefix(MAGIC)?).ok()?);
         (1..=PAGES_MAX).contains(&changes.0.len()).then_some(changes)
     }

@@ -31,9 +31,9 @@ use vm::host_image::EXTENT_LEN;
 
 use super::metrics::{self, PageBytes};
 use super::pager::Handle;
-pub(crate) use about::About;
-pub(crate) use changes::Changes;
-pub(crate) use content::Content;
+pub use about::About;
+pub use changes::Changes;
+pub use content::Content;
 use sent::{Origin, Sent};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -54,16 +54,19 @@ const CHANGES_MAX: u32 = 256;
 
 /// An image that can be served to other nodes.
 #[derive(Clone)]
-pub(crate) struct Offered {
-    pub(crate) tenant: Tenant,
-    pub(crate) content: Content,
-    pub(crate) pattern_pages: Option<u64>,
+pub struct Offered {
+    /// The tenant that owns the image.
+    pub tenant: Tenant,
+    /// Where its data is.
+    pub content: Content,
+    /// See [`About::pattern_pages`].
+    pub pattern_pages: Option<u64>,
     /// Set for a branch of a machine of this node.
-    pub(crate) origin: Option<Origin>,
+    pub origin: Option<Origin>,
 }
 
 /// Looks up images by digest.
-pub(crate) trait Catalogue: Send + Sync {
+pub trait Catalogue: Send + Sync {
     /// Returns a tenant's image if it is on this node and has been hashed.
     fn find(&self, tenant: &Tenant, image: Digest) -> Option<Offered>;
 
@@ -121,15 +124,15 @@ impl ImageServer {
     }
 
     /// Creates a server that signs leases with a new key.
-    pub(crate) fn new(catalogue: Arc<dyn Catalogue>, trust: Trust) -> Arc<Self> {
-        let leases = Leases::new(LeaseKey::new(crate::random::bytes()), Limits::default());
+    pub fn new(catalogue: Arc<dyn Catalogue>, trust: Trust) -> Arc<Self> {
+        let leases = Leases::new(random_lease_key(), Limits::default());
         let state = State { leases, held: HashMap::new(), hints: HashMap::new(), sent: Sent::default() };
         let (pager, grants, began) = (OnceLock::new(), OnceLock::new(), Instant::now());
         Arc::new(Self { catalogue, trust, pager, grants, began, state: Mutex::new(state) })
     }
 
     /// Sets the pager that fetches non-resident extents for other nodes.
-    pub(crate) fn fetch_by(&self, pager: Handle) {
+    pub fn fetch_by(&self, pager: Handle) {
         self.pager.get_or_init(|| pager);
     }
 
@@ -153,12 +156,12 @@ impl ImageServer {
     }
 
     /// Revokes all leases of a node that is no longer trusted, or whose tenants have changed.
-    pub(crate) fn revoke(&self, node: NodeId) {
+    pub fn revoke(&self, node: NodeId) {
         self.lock().leases.revoke_node(node);
     }
 
     /// Expires leases and releases images that have none left.
-    pub(crate) fn sweep(&self) {
+    pub fn sweep(&self) {
         let mut state = self.lock();
         state.leases.expire(self.began.elapsed());
         let State { leases, held, hints, sent } = &mut *state;
@@ -380,6 +383,13 @@ impl ImageStore for ImageServer {
         }
         Ok(())
     }
+}
+
+fn random_lease_key() -> LeaseKey {
+    let mut bytes = [0u8; 32];
+    let filled = rustix::io::retry_on_intr(|| rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty()));
+    filled.expect("every supported kernel has getrandom(2)");
+    LeaseKey::new(bytes)
 }
 
 /// Removes duplicate extents, so that repeating an extent does not make a list of hints count as longer.

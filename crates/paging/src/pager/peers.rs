@@ -16,8 +16,7 @@ use store::{Origin, Place, Wanted};
 use types::{Digest, Tenant};
 
 use super::handle::Handle;
-use super::{Key, Message, Shared};
-use crate::engine::Holders;
+use super::{Holders, Key, Message, Shared};
 use crate::metrics::{self, PageBytes};
 use crate::offer::About;
 
@@ -32,7 +31,7 @@ thread_local! {
 }
 
 /// Runs `work` without asking other nodes for blobs. Two nodes that have lost the same blob would ask each other forever.
-pub(crate) fn without_peers<T>(work: impl FnOnce() -> T) -> T {
+pub fn without_peers<T>(work: impl FnOnce() -> T) -> T {
     struct Reset;
     impl Drop for Reset {
         fn drop(&mut self) {
@@ -45,7 +44,7 @@ pub(crate) fn without_peers<T>(work: impl FnOnce() -> T) -> T {
 }
 
 /// Reads blobs from the nodes that hold their image.
-pub(crate) struct PeerOrigin {
+pub struct PeerOrigin {
     pager: Handle,
     holders: OnceLock<Holders>,
     /// Whether a holder that lacks a blob has failed. In a repair it has not: the blob is then known to be lost.
@@ -67,22 +66,23 @@ pub(super) struct Request {
 
 impl PeerOrigin {
     /// Creates the origin for repairs, which knows no holders until [`PeerOrigin::set_holders`].
-    pub(crate) fn new(pager: Handle) -> Self {
+    pub fn new(pager: Handle) -> Self {
         Self { pager, holders: OnceLock::new(), must_deliver: false, about: Arc::default() }
     }
 
-    pub(crate) fn set_holders(&self, holders: Holders) {
+    /// Sets the function that finds the holders of an image. Only the first call has an effect.
+    pub fn set_holders(&self, holders: Holders) {
         self.holders.get_or_init(|| holders);
     }
 
     /// Returns an origin that reads from these nodes.
-    pub(crate) fn at(&self, holders: Vec<SocketAddr>) -> Self {
+    pub fn at(&self, holders: Vec<SocketAddr>) -> Self {
         let holders: Holders = Box::new(move |_, _| holders.clone());
         Self { pager: self.pager.clone(), holders: OnceLock::from(holders), must_deliver: true, about: Arc::default() }
     }
 
     /// Returns the metadata of the image that was read through an origin from [`PeerOrigin::at`].
-    pub(crate) fn about(&self) -> Option<&About> {
+    pub fn about(&self) -> Option<&About> {
         self.about.get()
     }
 }

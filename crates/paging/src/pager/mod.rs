@@ -54,15 +54,15 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::LocalSet;
 use types::manifest::WorkingSetRun;
-use types::{Digest, ExtentIndex, Head, NodeId, Reason, Tenant};
+use types::{Digest, ExtentIndex, Head, Reason, Tenant};
 use vm::image::Image;
 use vm::{HostImage, Pool, Watched};
 
-use super::engine::{EngineError, ErrorKind, OpenSpec, RESERVE_BYTES};
 use super::offer::About;
+use super::{PagerError, RESERVE_BYTES};
 use fetch::Fetch;
-pub(crate) use handle::Handle;
-pub(crate) use peers::{PeerOrigin, without_peers};
+pub use handle::Handle;
+pub use peers::{PeerOrigin, without_peers};
 
 /// Maximum time to wait for the pager thread to start.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -79,9 +79,9 @@ const LINKS_MAX: usize = 256;
 
 /// The settings of a pager.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Settings {
-    /// This node's ID.
-    pub node: NodeId,
+pub struct Settings {
+    /// Number of processors that the node offers.
+    pub cores: usize,
     /// Maximum time that a child waits for a page before it is killed.
     pub deadline: Duration,
     /// Timeout for opening an image.
@@ -99,9 +99,9 @@ pub(crate) struct Settings {
 impl Settings {
     /// Returns the default settings with this page deadline.
     #[must_use]
-    pub(crate) fn new(node: NodeId, deadline: Duration) -> Self {
+    pub fn new(cores: usize, deadline: Duration) -> Self {
         Self {
-            node,
+            cores,
             deadline,
             open_deadline: deadline,
             host_image_bytes: None,
@@ -112,11 +112,25 @@ impl Settings {
     }
 }
 
+/// A request to open an image that other nodes hold.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OpenSpec {
+    /// The image's digest.
+    pub image: Digest,
+    /// The tenant that owns the image.
+    pub tenant: Tenant,
+    /// Nodes that hold all or part of the image; at least one.
+    pub holders: Vec<SocketAddr>,
+}
+
+/// Returns the addresses of the other nodes that have a tenant's image. Must not block.
+pub type Holders = Box<dyn Fn(&Tenant, Digest) -> Vec<SocketAddr> + Send + Sync>;
+
 /// Identifies an image by tenant and digest. Tenants never share memory.
-pub(crate) type Key = (Tenant, Digest);
+pub type Key = (Tenant, Digest);
 
 /// Looks up images that are already on this node, whose extents need not be fetched.
-pub(crate) trait Library: Send + Sync {
+pub trait Library: Send + Sync {
     /// Returns a tenant's images whose digests are known.
     fn images(&self, tenant: &Tenant) -> Vec<Arc<Image>>;
     /// Returns a fully resident copy of this image, if there is one.
@@ -128,39 +142,44 @@ pub(crate) trait Library: Send + Sync {
     /// Returns the nearest ancestor of an image that is fully resident.
     fn resident_ancestor(&self, tenant: &Tenant, head: &Head) -> Option<Arc<Image>>;
 
+    /// Returns the node's store.
     fn store(&self) -> &Arc<Store>;
 }
 
 /// The result of opening a remote image.
-pub(crate) struct Opened {
-    pub(crate) image: Arc<Image>,
-    pub(crate) about: About,
+pub struct Opened {
+    /// The image, which can be forked at once.
+    pub image: Arc<Image>,
+    /// The metadata that the holder has sent.
+    pub about: About,
 }
 
 /// The expected use of a stored image.
-pub(crate) struct Usage {
+pub struct Usage {
     /// The extents that a child touches first.
-    pub(crate) working_set: Vec<WorkingSetRun>,
+    pub working_set: Vec<WorkingSetRun>,
     /// Whether the image is a paused machine, and so has a single child.
-    pub(crate) is_resumed: bool,
+    pub is_resumed: bool,
     /// Whether the image shares the memory of an ancestor.
-    pub(crate) has_ancestor: bool,
+    pub has_ancestor: bool,
 }
 
 /// Progress statistics of a fetch, beyond those that `HostImage` already provides.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Progress {
+pub struct Progress {
     /// Bytes of RAM and disk that are still to be fetched.
-    pub(crate) absent_bytes: u64,
-    pub(crate) wire_bytes: u64,
-    pub(crate) sources: Vec<api::wire::Source>,
+    pub absent_bytes: u64,
+    /// Bytes received so far, with frame headers.
+    pub wire_bytes: u64,
+    /// The holders that the image is read from.
+    pub sources: Vec<api::wire::Source>,
 }
 
 /// A request to the pager's thread.
 enum Message {
     Open {
         spec: OpenSpec,
-        reply: oneshot::Sender<Result<Opened, EngineError>>,
+        reply: oneshot::Sender<Result<Opened, PagerError>>,
     },
     /// Takes over an image that was opened from the store.
     Adopt {
@@ -205,7 +224,7 @@ enum Message {
 }
 
 /// The pager's threads. Dropping this stops them, and images that are not fully resident fail.
-pub(crate) struct Pager {
+pub struct Pager {
     handle: Handle,
     threads: Vec<PagerThread>,
 }
@@ -264,19 +283,13 @@ impl Shared {
     }
 
     /// Rejects an image whose own `data_bytes` do not fit into the host's free memory, unless `host_image_bytes` limits its memory.
-    fn admit(&self, data_bytes: u64) -> Result<(), EngineError> {
+    fn admit(&self, data_bytes: u64) -> Result<(), PagerError> {
         let needed = data_bytes + RESERVE_BYTES;
         let available = vm::host::available_memory().unwrap_or(u64::MAX);
         if self.settings.host_image_bytes.is_some() || needed <= available {
             return Ok(());
         }
-        Err(EngineError {
-            kind: ErrorKind::Exhausted,
-            message: format!(
-                "not enough memory for the image: {needed} bytes needed (with a safety margin), {available} available"
-            ),
-            remedy: "fork it on another node, or limit its resident memory with --host-image-memory".to_owned(),
-        })
+        Err(PagerError::NoMemory { needed_bytes: needed, available_bytes: available })
     }
 
     /// Returns the resident bytes of all images that are not fully resident.
@@ -292,20 +305,17 @@ impl Pager {
     /// Starts the threads.
     ///
     /// # Errors
-    /// [`EngineError`] of kind [`ErrorKind::Host`] if a thread or its socket cannot be created.
-    pub(crate) fn start(
+    /// [`PagerError::Start`] if a thread or its socket cannot be created.
+    pub fn start(
         settings: Settings,
         identity: &Identity,
         trust: &Trust,
         pool: &Arc<Pool>,
         library: &Arc<dyn Library>,
-    ) -> Result<Self, EngineError> {
+    ) -> Result<Self, PagerError> {
         // A limit on resident memory evicts from any image, which only that image's thread can do.
-        let count = if settings.host_image_bytes.is_some() {
-            1
-        } else {
-            (crate::cores::count() / CORES_PER_THREAD).clamp(1, THREADS_MAX)
-        };
+        let count =
+            if settings.host_image_bytes.is_some() { 1 } else { (settings.cores / CORES_PER_THREAD).clamp(1, THREADS_MAX) };
         let (senders, receivers): (Vec<_>, Vec<_>) = (0..count).map(|_| unbounded_channel()).unzip();
         let handle = Handle { threads: senders.iter().cloned().collect(), made_room: Arc::default() };
         let start =
@@ -314,12 +324,14 @@ impl Pager {
         Ok(Self { handle, threads })
     }
 
-    pub(crate) fn handle(&self) -> Handle {
+    /// Returns a handle for sending requests to the threads.
+    #[must_use]
+    pub fn handle(&self) -> Handle {
         self.handle.clone()
     }
 
     /// Stops the threads and waits for them to exit.
-    pub(crate) fn stop(&self) {
+    pub fn stop(&self) {
         self.threads.iter().for_each(PagerThread::stop);
     }
 }
@@ -333,11 +345,11 @@ impl PagerThread {
         library: Arc<dyn Library>,
         handle: &Handle,
         (messages, mut received): (UnboundedSender<Message>, UnboundedReceiver<Message>),
-    ) -> Result<Self, EngineError> {
+    ) -> Result<Self, PagerError> {
         // Give the thread its own copy of the certificate and key, which it needs to restart after a panic.
         let certificate = (identity.certificate_pem().to_owned(), identity.key_pem().to_owned());
         let identity = Identity::from_pem(certificate.0.as_bytes(), certificate.1.as_bytes());
-        let identity = identity.map_err(|error| host_error(error.to_string()))?;
+        let identity = identity.map_err(|error| PagerError::Start(error.to_string()))?;
         let trust = trust.clone();
         let (started, has_started) = std::sync::mpsc::channel();
         let handle = handle.clone();
@@ -353,7 +365,7 @@ impl PagerThread {
             }
         };
         let thread = std::thread::Builder::new().name("pager".to_owned()).spawn(thread_main);
-        let thread = thread.map_err(|error| host_error(format!("cannot start the pager thread: {error}")))?;
+        let thread = thread.map_err(|error| PagerError::Start(format!("cannot start the pager thread: {error}")))?;
         match has_started.recv_timeout(START_TIMEOUT) {
             Ok(Ok(())) => {
                 #[cfg(feature = "testing")]
@@ -361,7 +373,7 @@ impl PagerThread {
                 Ok(Self { messages, thread: Mutex::new(Some(thread)) })
             }
             Ok(Err(error)) => Err(error),
-            Err(_) => Err(host_error("the pager thread did not start in time".to_owned())),
+            Err(_) => Err(PagerError::Start("the pager thread did not start in time".to_owned())),
         }
     }
 
@@ -401,13 +413,13 @@ fn run(
     handle: &Handle,
     open: &Arc<Mutex<Vec<Weak<HostImage>>>>,
     received: &mut UnboundedReceiver<Message>,
-    started: &std::sync::mpsc::Sender<Result<(), EngineError>>,
+    started: &std::sync::mpsc::Sender<Result<(), PagerError>>,
 ) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = match runtime {
         Ok(runtime) => runtime,
         Err(error) => {
-            let error = host_error(format!("cannot create the pager's runtime: {error}"));
+            let error = PagerError::Start(format!("cannot create the pager's runtime: {error}"));
             return started.send(Err(error)).unwrap_or_default();
         }
     };
@@ -421,14 +433,14 @@ fn run(
         };
         let client = match Client::new(identity, trust, &tuning) {
             Ok(client) => client,
-            Err(error) => return started.send(Err(host_error(error.to_string()))).unwrap_or_default(),
+            Err(error) => return started.send(Err(PagerError::Start(error.to_string()))).unwrap_or_default(),
         };
         started.send(Ok(())).unwrap_or_default();
         let shared = Rc::new(Shared {
             settings,
             client,
             receive_buffer_bytes: pages::endpoint::receive_buffer_bytes(&tuning),
-            placers: Semaphore::new((crate::cores::count() / 2).clamp(1, PLACERS_MAX)),
+            placers: Semaphore::new((settings.cores / 2).clamp(1, PLACERS_MAX)),
             pool: Arc::clone(pool),
             library: Arc::clone(library),
             handle: handle.clone(),
@@ -450,14 +462,4 @@ fn fail_after_panic(host_image: &HostImage, panic: &(dyn std::any::Any + Send)) 
     tracing::error!(image = %host_image.digest(), said, "the pager panicked; killing the image's children");
     let detail = "the pager crashed while fetching the machine's memory".to_owned();
     host_image.fail(vm::Ended { reason: Reason::PageSourceLost, detail });
-}
-
-fn host_error(message: String) -> EngineError {
-    let remedy = "raise the limits on threads and open files (ulimit -u, ulimit -n)".to_owned();
-    EngineError { kind: ErrorKind::Host, message, remedy }
-}
-
-/// Formats holder addresses for a message.
-fn list(holders: &[SocketAddr]) -> String {
-    holders.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }

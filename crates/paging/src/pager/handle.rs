@@ -7,18 +7,17 @@ use parking_lot::Mutex;
 use store::StoredImage;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
-use types::{Digest, ExtentIndex, NodeId};
+use types::{Digest, ExtentIndex};
 use vm::HostImage;
 use vm::image::Image;
 
 use super::feed::Feed;
-use super::lease::open_error;
-use super::{Key, Message, Opened, Progress, Usage};
-use crate::engine::{EngineError, ErrorKind, OpenSpec};
+use super::{Key, Message, OpenSpec, Opened, Progress, Usage};
+use crate::PagerError;
 
 /// Sends requests to the pager's threads. Clones are cheap.
 #[derive(Clone)]
-pub(crate) struct Handle {
+pub struct Handle {
     pub(super) threads: Arc<[UnboundedSender<Message>]>,
     /// When a thread has last evicted something for another.
     pub(super) made_room: Arc<Mutex<Option<Instant>>>,
@@ -33,13 +32,13 @@ impl Handle {
     /// Opens an image. Blocks until a holder responds or all have failed.
     ///
     /// # Errors
-    /// [`EngineError`] if no holder returns a usable head, memory is short, or the pager is stopping.
-    pub(crate) fn open(&self, spec: OpenSpec) -> Result<Opened, EngineError> {
-        request(self.thread(spec.image), |reply| Message::Open { spec, reply }).unwrap_or_else(|| Err(stopping()))
+    /// [`PagerError`] if no holder returns a usable head, memory is short, or the pager is stopping.
+    pub fn open(&self, spec: OpenSpec) -> Result<Opened, PagerError> {
+        request(self.thread(spec.image), |reply| Message::Open { spec, reply }).unwrap_or(Err(PagerError::Stopping))
     }
 
     /// Returns the fetch progress of an open image.
-    pub(crate) fn progress(&self, key: Key) -> Option<Progress> {
+    pub fn progress(&self, key: Key) -> Option<Progress> {
         request(self.thread(key.1), |reply| Message::Progress { key, reply }).flatten()
     }
 
@@ -52,38 +51,37 @@ impl Handle {
         }
     }
 
-    /// Opens a stored image and starts prefetching its working set. If the image is open already, returns that one. `node` is
-    /// this node.
+    /// Opens a stored image and starts prefetching its working set. If the image is open already, returns that one.
     ///
     /// # Errors
-    /// [`EngineError`] if the image cannot be read or cannot run here, or the pager is stopping.
-    pub(crate) fn open_stored(
+    /// [`PagerError`] if the image cannot be read or cannot run here, or the pager is stopping.
+    pub fn open_stored(
         &self,
         host: &vm::Host,
         stored: &Arc<StoredImage>,
         ancestor: Option<&Image>,
         usage: Usage,
-        node: NodeId,
-    ) -> Result<Arc<Image>, EngineError> {
+    ) -> Result<Arc<Image>, PagerError> {
         let key = (stored.tenant().clone(), stored.digest());
         let feed = Arc::new(Feed { key: key.clone(), messages: self.thread(key.1).clone() });
         // This reads the disk, so it must not run on the pager's thread.
-        let parts = HostImage::open_stored(host, stored, ancestor, feed).map_err(|error| open_error(error, &key.1, node))?;
-        request(self.thread(key.1), |reply| Message::Adopt { key, parts, usage, reply }).ok_or_else(stopping)
+        let parts = HostImage::open_stored(host, stored, ancestor, feed)
+            .map_err(|error| PagerError::Open { image: key.1, error: Box::new(error) })?;
+        request(self.thread(key.1), |reply| Message::Adopt { key, parts, usage, reply }).ok_or(PagerError::Stopping)
     }
 
     /// Starts reading all RAM of an open stored image.
-    pub(crate) fn fill(&self, key: Key) {
+    pub fn fill(&self, key: Key) {
         self.thread(key.1).send(Message::Fill(key)).unwrap_or_default();
     }
 
     /// Closes the images that nothing uses any more, and waits until their memory is freed.
-    pub(crate) fn sweep(&self) {
+    pub fn sweep(&self) {
         self.threads.iter().for_each(|thread| _ = request(thread, Message::Sweep));
     }
 
     /// Evicts about `bytes` of extents that can be read again, and waits until their memory is freed.
-    pub(crate) fn evict(&self, mut bytes: u64) {
+    pub fn evict(&self, mut bytes: u64) {
         for thread in &*self.threads {
             bytes = request(thread, |reply| Message::Evict { bytes, reply }).unwrap_or(bytes);
         }
@@ -95,9 +93,4 @@ fn request<T>(thread: &UnboundedSender<Message>, message: impl FnOnce(oneshot::S
     let (reply, response) = oneshot::channel();
     thread.send(message(reply)).ok()?;
     response.blocking_recv().ok()
-}
-
-fn stopping() -> EngineError {
-    let message = "the pager is stopping".to_owned();
-    EngineError { kind: ErrorKind::Stopping, message, remedy: "retry when the node has restarted".to_owned() }
 }

@@ -12,7 +12,7 @@ use vm::Watched;
 
 use super::fetch::Fetch;
 use super::{Key, Message, Shared, evict, peers};
-use crate::engine::{EngineError, ErrorKind};
+use crate::PagerError;
 use crate::metrics;
 use crate::offer::About;
 
@@ -73,7 +73,7 @@ pub(super) async fn serve(shared: &Rc<Shared>, received: &mut UnboundedReceiver<
                             fetch.add_holders(&spec.holders);
                             Ok(fetch)
                         }
-                        None if fetches.borrow().len() >= FETCHES_MAX => Err(too_many()),
+                        None if fetches.borrow().len() >= FETCHES_MAX => Err(PagerError::TooManyImages { limit: FETCHES_MAX }),
                         None => Fetch::open(&shared, key.clone(), &spec.holders).await,
                     };
                     let opened = opened.map(|fetch| {
@@ -148,13 +148,5 @@ pub(super) async fn serve(shared: &Rc<Shared>, received: &mut UnboundedReceiver<
     }
     for fetch in fetches.borrow().values() {
         fetch.close();
-    }
-}
-
-fn too_many() -> EngineError {
-    EngineError {
-        kind: ErrorKind::Exhausted,
-        message: format!("too many open remote images: the limit is {FETCHES_MAX}"),
-        remedy: "remove some images (farfork image rm)".to_owned(),
     }
 }

@@ -2,11 +2,10 @@
 
 use std::fmt;
 
+use api::wire::SourceState;
 use pages::client::Link;
 use pages::transfer::SourceStats;
 use pages::wire::LeaseToken;
-
-use crate::engine::SourceState;
 
 /// Link rate in bytes per second below which compression pays off. lz4 compresses about 400 MB/s per core.
 const COMPRESS_BELOW: u64 = 40_000_000;

@@ -6,23 +6,24 @@ use types::Digest;
 ///
 /// Fields are only added at the end: older nodes ignore trailing bytes, and do not send the newer fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct About {
+pub struct About {
     /// If a built-in guest wrote a test pattern, the number of pages that hold it, counted from the start of the guest's work
     /// area.
-    pub(crate) pattern_pages: Option<u64>,
+    pub pattern_pages: Option<u64>,
     /// Whether the holder understands [`pages::wire::Request::Patches`].
-    pub(crate) sends_patches: bool,
+    pub sends_patches: bool,
     /// Earlier branches of the same machine that the reader has opened. The holder makes patches against those that it has.
-    pub(crate) related: Vec<Digest>,
+    pub related: Vec<Digest>,
 }
 
 impl About {
-    pub(crate) fn encode(&self) -> Vec<u8> {
+    /// Encodes the metadata for a reader.
+    pub fn encode(&self) -> Vec<u8> {
         postcard::to_stdvec(&(self.pattern_pages, self.sends_patches, &self.related)).expect("metadata serializes")
     }
 
     /// Decodes a holder's metadata. Returns the default if it is invalid.
-    pub(crate) fn decode(bytes: &[u8]) -> Self {
+    pub fn decode(bytes: &[u8]) -> Self {
         let (pattern_pages, rest) = postcard::take_from_bytes::<Option<u64>>(bytes).unwrap_or_default();
         // Treat 0 pages as no pattern, since verifying 0 pages would always succeed.
         let pattern_pages = pattern_pages.filter(|pages| *pages > 0);
