@@ -27,6 +27,8 @@ const FORKS: &str = "farfork_forks_total";
 const FAILURES: &str = "farfork_failures_total";
 const KILLS: &str = "farfork_kills_total";
 const PAGED_OUT: &str = "farfork_paged_out_bytes_total";
+const COPIED: &str = "farfork_memory_copied_bytes_total";
+const HASHED: &str = "farfork_memory_hashed_bytes_total";
 const ENDS: &str = "farfork_ends_total";
 const REQUESTS: &str = "farfork_api_requests_total";
 const REFUSED_PEERS: &str = "farfork_api_refused_peers_total";
@@ -100,6 +102,8 @@ pub fn render(counts: Counts, host_images: HostImages, pool: &[PoolFacts]) -> St
     gauge!(SHELLS, "state" => "ready").set(sum(|facts| facts.ready));
     gauge!(SHELLS, "state" => "building").set(sum(|facts| facts.building));
     gauge!(SHELLS, "state" => "wanted").set(sum(|facts| facts.wanted));
+    counter!(COPIED).absolute(vm::counters::COPIED_BYTES.get());
+    counter!(HASHED).absolute(vm::counters::HASHED_BYTES.get());
     handle().render()
 }
 

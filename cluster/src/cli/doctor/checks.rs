@@ -103,11 +103,23 @@ fn kernel(host: &HostView) -> Item {
 /// `userfaultfd` system call is refused.
 fn userfaultfd(host: &HostView) -> Item {
     let needed = "userfaultfd, to read images on demand";
-    if host.trial.as_ref().is_some_and(|trial| trial.has_userfaultfd) {
-        return ok("userfaultfd", "available", needed);
+    match host.trial.as_ref().filter(|trial| trial.has_userfaultfd) {
+        Some(trial) if trial.can_track_writes => return ok("userfaultfd", "available", needed),
+        Some(_) => {
+            let found = "cannot track writes: branches are slower after scattered writes".to_owned();
+            return item("userfaultfd", Status::Warn, found, needed, "use Linux 6.7 or newer");
+        }
+        None => {}
     }
+
     let warn = |found: &str, remedy| {
-        item("userfaultfd", Status::Warn, format!("{found}: images are loaded whole before a fork"), needed, remedy)
+        item(
+            "userfaultfd",
+            Status::Warn,
+            format!("{found}: images are loaded whole before a fork, and branches are slower"),
+            needed,
+            remedy,
+        )
     };
     match host.device("/dev/userfaultfd") {
         Device::Opens if host.trial.is_some() => {

@@ -35,7 +35,12 @@ fn good() -> (TempDir, HostView) {
         write(tree.path(), path, text);
     }
     let root = tree.path().to_owned();
-    let trial = Some(Trial { machine: Ok(std::time::Duration::from_millis(90)), groups: Ok(()), has_userfaultfd: true });
+    let trial = Some(Trial {
+        machine: Ok(std::time::Duration::from_millis(90)),
+        groups: Ok(()),
+        has_userfaultfd: true,
+        can_track_writes: true,
+    });
     let cpu = Ok((Backend::Kvm, None));
     (tree, HostView { root, uid: 1000, cpu, trial, nofile: Some(1 << 20), nproc: None, firewalls: None })
 }
@@ -143,6 +148,8 @@ fn rlimits_are_checked() {
 #[test]
 fn userfaultfd_needs_its_device_or_the_software_cpu() {
     let (tree, mut host) = good();
+    host.trial.as_mut().unwrap().can_track_writes = false;
+    assert_eq!(found(&host, "userfaultfd").status, Status::Warn, "the kernel is older than 6.7");
     host.trial.as_mut().unwrap().has_userfaultfd = false;
     assert_eq!(found(&host, "userfaultfd").status, Status::Warn, "the device opens, but does not work");
 

@@ -17,6 +17,8 @@ pub(super) struct Trial {
     pub(super) groups: Result<(), Problem>,
     /// Whether this user can use the userfaultfds that the CPU back end needs.
     pub(super) has_userfaultfd: bool,
+    /// Whether those can track writes.
+    pub(super) can_track_writes: bool,
 }
 
 /// A failure and its remedy.
@@ -45,7 +47,12 @@ impl Trial {
         let mut settings = Settings::new("/proc/self/exe", [OsString::from("zygote")]);
         settings.groups = groups.is_ok().then_some(name);
         settings.builders = 1;
-        Self { has_userfaultfd: host.can_watch_memory(), machine: start(host, settings), groups }
+        Self {
+            has_userfaultfd: host.can_watch_memory(),
+            can_track_writes: host.can_track_writes(),
+            machine: start(host, settings),
+            groups,
+        }
     }
 }
 

@@ -13,5 +13,10 @@ pub(super) fn log(host: &vm::Host) {
             remedy = "give this user access to /dev/userfaultfd (farfork doctor shows how)",
             "userfaultfd is unavailable: this node fetches and loads each image completely before it forks the image"
         );
+    } else if !host.can_track_writes() {
+        tracing::warn!(
+            remedy = "use Linux 6.7 or newer",
+            "the kernel cannot track writes: after scattered writes, a branch also copies the memory between them"
+        );
     }
 }

@@ -10,6 +10,7 @@ use vm::image::Image;
 use super::{KvmEngine, Machine};
 
 impl KvmEngine {
+    /// Also lets the machines free layers that they no longer need, which the next measurement shows.
     pub(super) fn measure_machines(&self) -> HashMap<MachineId, (u64, Duration)> {
         // After a rollback or an adoption, a worker still has the ID under which it was forked.
         let worker = |(id, machine): (&MachineId, &Machine)| match machine {
@@ -17,6 +18,10 @@ impl KvmEngine {
             Machine::Gone { .. } => None,
         };
         let workers: Vec<_> = self.lock().machines.iter().filter_map(worker).collect();
+        for (_, jailed) in &workers {
+            jailed.release_unused_layers();
+        }
+
         // Skip machines that cannot be measured: they have just exited.
         workers.into_iter().filter_map(|(id, jailed)| Some((id, jailed.measure().ok()?))).collect()
     }

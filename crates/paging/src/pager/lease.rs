@@ -14,7 +14,7 @@ use pages::transfer::SourceId;
 use pages::wire::{LeaseToken, Opened, RefusalCode};
 use types::{Digest, HashPage, Head, Manifest, RegionHead};
 use vm::HostImage;
-use vm::host_image::{Local, closest};
+use vm::host_image::{Delta, Local, closest};
 use vm::image::Image;
 
 use super::super::PagerError;
@@ -23,6 +23,7 @@ use super::super::offer::{About, Changes};
 use super::base::{Base, StoredBase};
 use super::feed::Feed;
 use super::fetch::Fetch;
+use super::scattered::{self, Holder};
 use super::source::Source;
 use super::{Key, Shared};
 
@@ -133,10 +134,22 @@ impl Fetch {
                 Err(error) if head.regions.iter().any(RegionHead::is_disk) => return Err(PagerError::Store(Box::new(error))),
                 hold => hold.ok(),
             };
+
+            let mut patched = None;
+            let mut wire_bytes = 0;
+            if let Some(base) = base.as_ref().filter(|_| about.sends_patches)
+                && let Some(delta) = Delta::if_scattered(base, &head, &pages, shared.pool.policy())
+            {
+                match scattered::fetch(&Holder { link: &link, lease: &opened.lease, image: *digest }, base, delta).await {
+                    Ok((memory, bytes)) => (patched, wire_bytes) = (Some(memory), bytes),
+                    Err(error) => tracing::debug!(image = %digest, %error, "cannot fetch scattered changes in advance"),
+                }
+            }
+
             let asked = shared.now();
             let feed = Arc::new(Feed { key: key.clone(), messages: shared.handle.thread(key.1).clone() });
-            let parts =
-                HostImage::open_remote(shared.pool.host(), (*digest, head), Local { hold, base: base.as_deref(), pages }, feed);
+            let local = Local { hold, base: base.as_deref(), pages, patched };
+            let parts = HostImage::open_remote(shared.pool.host(), (*digest, head), local, feed);
             let parts = parts.map_err(|error| PagerError::Open { image: *digest, error: Box::new(error) })?;
             if base.is_some() {
                 // The image has taken no memory so far, and needs none for the extents that it maps from its base.
@@ -144,6 +157,7 @@ impl Fetch {
             }
             let placed = shared.now();
             let fetch = Self::new(shared, key.clone(), parts, about);
+            fetch.state.borrow_mut().wire_bytes = wire_bytes;
             fetch.state.borrow_mut().base = match (base, stored) {
                 (Some(base), _) => Base::Resident(Arc::downgrade(&base)),
                 (None, Some(stored)) => Base::Stored(Arc::new(stored)),

@@ -26,6 +26,7 @@ mod lease;
 mod peers;
 mod place;
 mod request;
+mod scattered;
 mod serve;
 mod source;
 mod stored;

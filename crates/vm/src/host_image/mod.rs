@@ -31,6 +31,8 @@
 //!
 //! The disk never enters a memfd. Disk extents that arrive from other hosts are put into the store.
 
+mod delta;
+mod difference;
 mod disk;
 mod error;
 mod evict;
@@ -55,6 +57,7 @@ use types::{Digest, EXTENT_SIZE, ExtentIndex, Guard, HashPage, Head, Reason};
 use crate::ended::Ended;
 use crate::image::Layer;
 use crate::sys::uffd::Alias;
+pub use delta::{Delta, Patched};
 pub use error::{AwaitError, LoadExtentError, OpenError, PublishError, SettleError};
 pub use open::{Local, closest};
 pub(crate) use presence::Presence;

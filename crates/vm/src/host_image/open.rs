@@ -1,7 +1,6 @@
 //! Creates host images.
 
-use std::collections::{BTreeSet, HashMap};
-use std::ops::Range;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
@@ -10,12 +9,12 @@ use parking_lot::Mutex;
 use store::{Hold, StoredImage};
 use types::{Digest, HashPage, Head, LayerIndex, RegionHead};
 
+use super::difference::Difference;
 use super::disk::RemoteDisk;
-use super::{Backing, HostImage, OpenError, PageSource, Pages, Presence, Region};
+use super::{Backing, HostImage, OpenError, PageSource, Pages, Patched, Presence, Region};
 use crate::disk::{Base, Disk};
 use crate::host::Host;
 use crate::image::checked::check_head;
-use crate::image::manifest::{pages_of, ranges};
 use crate::image::{Image, ImageRegion, Layer, LoadError};
 use crate::memfd;
 use crate::sys::uffd::Alias;
@@ -32,6 +31,16 @@ pub struct Local<'a> {
     pub base: Option<&'a Image>,
     /// Hash pages by their digests.
     pub pages: HashMap<Digest, Arc<HashPage>>,
+    /// All RAM of the image, if its changes from `base` have been fetched already.
+    pub patched: Option<Patched>,
+}
+
+/// The memory that a new host image shares with resident ones.
+struct Sharing<'a> {
+    base: Option<&'a Image>,
+    /// Hash pages by their digests.
+    pages: &'a HashMap<Digest, Arc<HashPage>>,
+    patched: Option<Patched>,
 }
 
 /// Returns the first of the `candidates` from which the fewest extents of an image's RAM differ. `pages` has its hash pages.
@@ -66,15 +75,15 @@ impl HostImage {
     pub fn open_remote(
         host: &Host,
         (digest, head): (Digest, Head),
-        Local { hold, base, pages }: Local<'_>,
+        Local { hold, base, pages: known, patched }: Local<'_>,
         source: Arc<dyn PageSource>,
     ) -> Result<Opened, OpenError> {
-        let pages: Vec<Pages> = head.regions.iter().map(|region| known_pages(region, &pages)).collect();
+        let pages: Vec<Pages> = head.regions.iter().map(|region| known_pages(region, &known)).collect();
         if let Some(hold) = &hold {
             let of_disk = head.regions.iter().zip(&pages).filter(|(region, _)| region.is_disk());
             of_disk.flat_map(|(_, pages)| pages.iter().filter_map(OnceLock::get)).for_each(|page| drop(hold.claim_page(page)));
         }
-        Self::create(host, (digest, head, pages), Backing::Remote(hold), base, source)
+        Self::create(host, (digest, head, pages), Backing::Remote(hold), Sharing { base, pages: &known, patched }, source)
     }
 
     /// Opens a stored image without reading its RAM. Where its RAM equals that of `ancestor`, which must be fully resident,
@@ -93,20 +102,34 @@ impl HostImage {
             let count = if region.is_disk() { 0 } else { region.hash_pages.len() };
             (0..count).map(|page| stored.page(number, page).cloned().map(OnceLock::from)).collect()
         };
-        let pages = head.regions.iter().enumerate().map(read_pages).collect::<Result<_, _>>().map_err(LoadError::Store)?;
-        Self::create(host, (stored.digest(), head, pages), Backing::Stored(Arc::clone(stored)), ancestor, source)
+        let pages: Vec<Pages> =
+            head.regions.iter().enumerate().map(read_pages).collect::<Result<_, _>>().map_err(LoadError::Store)?;
+
+        let all = pages.iter().flat_map(|pages| pages.iter().filter_map(OnceLock::get));
+        let known = all.map(|page| (page.digest(), Arc::clone(page))).collect();
+        let sharing = Sharing { base: ancestor, pages: &known, patched: None };
+        Self::create(host, (stored.digest(), head, pages), Backing::Stored(Arc::clone(stored)), sharing, source)
     }
 
     fn create(
         host: &Host,
         (digest, head, pages): (Digest, Head, Vec<Pages>),
         backing: Backing,
-        shared: Option<&Image>,
+        sharing: Sharing<'_>,
         source: Arc<dyn PageSource>,
     ) -> Result<Opened, OpenError> {
         let factory = host.faults().ok_or(OpenError::NoDevice)?;
         let checked = check_head(host, &head)?;
-        let shared = shared.filter(|image| image.unsettled().is_none() && image.class().memory() == checked.class.memory());
+        let shared =
+            sharing.base.filter(|image| image.unsettled().is_none() && image.class().memory() == checked.class.memory());
+        let differences = match sharing.patched {
+            Some(Patched(regions)) => {
+                regions.into_iter().map(|base| Some((Difference { base, changed: BTreeMap::new() }, BTreeSet::new()))).collect()
+            }
+            None => shared.and_then(|base| own_extents(base, &head, sharing.pages)).unwrap_or_default(),
+        };
+        let mut differences = differences.into_iter();
+
         let step = |step| move |source| OpenError::Step { step, source };
         let (mut regions, mut aliases, mut ram) = (Vec::new(), Vec::new(), Vec::new());
         for (number, region) in head.regions.iter().enumerate().filter(|(_, region)| !region.is_disk()) {
@@ -114,13 +137,10 @@ impl HostImage {
             aliases.push(Alias::of(&file, region.size_bytes(), factory).map_err(step("mapping the host image"))?);
             let presence = Arc::new(Presence::none(region.map.extent_count()));
             let layer = Arc::new(Layer::arriving(file, Arc::clone(&presence), Arc::clone(&pages[number])));
-            let extents = match shared.and_then(|image| own_extents(image, &head, number, &pages[number])) {
-                Some((base, changed)) => {
-                    // An unchanged extent between two changed ones would be held twice. Leave room for the runs of branches.
-                    let exact = base.map().overlay_exactly(&changed, base.next_layer());
-                    let exact = exact.filter(|overlay| overlay.map.runs().len() <= types::extents::MAX_RUNS / 2);
-                    let overlay = exact.unwrap_or_else(|| base.map().overlay(&changed, base.next_layer()));
-                    ram.push(base.with_layer(&overlay.map, Arc::clone(&layer)));
+            let extents = match differences.next().flatten() {
+                Some((difference, own)) => {
+                    let overlay = difference.overlay(own.into_iter());
+                    ram.push(difference.base.with_layer(&overlay.map, Arc::clone(&layer)));
                     overlay.copied
                 }
                 None => {
@@ -165,27 +185,25 @@ fn known_pages(region: &RegionHead, known: &HashMap<Digest, Arc<HashPage>>) -> P
     region.hash_pages.iter().enumerate().map(slot).collect()
 }
 
-/// Returns a region of `shared`, and the extents that the same region of `head` needs beside it; `None` if it cannot share any.
-fn own_extents<'a>(shared: &'a Image, head: &Head, number: usize, pages: &Pages) -> Option<(&'a ImageRegion, Vec<Range<u32>>)> {
-    let base = &shared.regions()[number];
-    let mut own = changed_extents(base, pages)?;
-    if shared.digest().is_none_or(|digest| !head.parents.contains(&digest)) {
-        // Otherwise a series of branches would keep a layer of each, for the few extents that have not changed since. The bottom
-        // layer of an ancestor stays in memory anyway.
-        own.extend(base.extents_in_sparse_layers(&own, LayerIndex((!shared.ancestor_ids().is_empty()).into())));
-        if 2 * own.len() > head.regions[number].map.data_extent_count() as usize {
-            return None;
+/// Returns for each region its difference from `base`, and the extents that it needs beside the base's memory. The entry is `None`
+/// if sharing is not worthwhile.
+fn own_extents(
+    base: &Image,
+    head: &Head,
+    pages: &HashMap<Digest, Arc<HashPage>>,
+) -> Option<Vec<Option<(Difference, BTreeSet<u32>)>>> {
+    let is_ancestor = base.digest().is_some_and(|digest| head.parents.contains(&digest));
+    let of_region = |(difference, region): (Difference, &RegionHead)| {
+        let mut own: BTreeSet<u32> = difference.changed.keys().copied().collect();
+        if !is_ancestor {
+            // Otherwise a series of branches would keep a layer of each, for the few extents that have not changed since. The
+            // bottom layer of an ancestor stays in memory anyway.
+            own.extend(difference.base.extents_in_sparse_layers(&own, LayerIndex((!base.ancestor_ids().is_empty()).into())));
+            if 2 * own.len() > region.map.data_extent_count() as usize {
+                return None;
+            }
         }
-    }
-    Some((base, ranges(own.into_iter())))
-}
-
-/// Returns the extents whose digests in `pages` differ from those in `base`, or `None` if a digest is unknown.
-fn changed_extents(base: &ImageRegion, pages: &Pages) -> Option<BTreeSet<u32>> {
-    let (before, mut changed) = (pages_of(base).ok()?, BTreeSet::new());
-    for (number, (before, page)) in before.iter().zip(pages.iter()).enumerate() {
-        let pairs = (HashPage::first_extent(number).0..).zip(before.extents().iter().zip(page.get()?.extents()));
-        changed.extend(pairs.filter(|(_, (old, new))| old != new).map(|(extent, _)| extent));
-    }
-    Some(changed)
+        Some((difference, own))
+    };
+    Some(Difference::of_regions(base, head, pages)?.into_iter().zip(&head.regions).map(of_region).collect())
 }

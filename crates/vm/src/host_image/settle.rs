@@ -1,9 +1,5 @@
 //! Settling: turns a fully resident host image into an ordinary image.
 
-use std::fs::File;
-use std::io;
-use std::time::Duration;
-
 use types::{ExtentIndex, Guard};
 
 use super::publish::digest_of_extent;
@@ -44,7 +40,7 @@ impl HostImage {
         *aliases = None;
         drop(aliases);
         for region in &self.regions {
-            seal_with_retries(region.layer.memfd())
+            memfd::seal_with_retries(region.layer.memfd(), SEAL_ATTEMPTS)
                 .map_err(|source| SettleError::Step { step: "sealing the image", source })?;
         }
         self.settled_after.get_or_init(|| self.opened_at.elapsed());
@@ -101,17 +97,4 @@ impl HostImage {
         };
         self.regions.iter().enumerate().find_map(absent)
     }
-}
-
-/// Seals a memfd. Retries while the kernel refuses because a page was just in use elsewhere.
-fn seal_with_retries(memfd: &File) -> io::Result<()> {
-    let mut sealed = memfd::seal_for_mapping(memfd);
-    for _ in 0..SEAL_ATTEMPTS {
-        if sealed.is_ok() {
-            break;
-        }
-        std::thread::sleep(Duration::from_millis(5));
-        sealed = memfd::seal_for_mapping(memfd);
-    }
-    sealed
 }

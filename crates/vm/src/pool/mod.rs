@@ -351,6 +351,12 @@ impl Pool {
         &self.inner.host
     }
 
+    /// Returns the policy of freezes, as far as the host supports it.
+    #[must_use]
+    pub fn policy(&self) -> Policy {
+        self.inner.policy
+    }
+
     /// Forks a child of `image` for each ID, in parallel, and returns the results in the order of the IDs. Children that were
     /// forked are running when this returns.
     #[must_use]
