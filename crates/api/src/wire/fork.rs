@@ -271,9 +271,9 @@ pub struct Stages {
 pub struct Freeze {
     /// Time for which the machine was paused, in microseconds.
     pub stall_us: u64,
-    /// Time from the end of the pause until the image was complete, in microseconds.
+    /// Time from the end of the pause until the image was complete, in microseconds. 0 if the children started before that.
     pub copy_us: u64,
-    /// Number of 4 KiB pages that the machine had written since it was forked.
+    /// Number of 4 KiB pages that the machine had written since its last freeze or its fork.
     pub dirty_pages: u64,
     /// Number of extents (64 KiB each) that were copied.
     pub copied_extents: u64,

@@ -1,5 +1,7 @@
 //! Incremental freezes: what they copy and hash, what memory they keep, and children that start before the copy is complete.
 
+use std::fs;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -51,7 +53,7 @@ fn freeze(machine: &Jailed) -> Arc<Image> {
 /// Returns whether the host has a feature. Tests of features that it lacks are skipped.
 fn is_supported(has_feature: bool) -> bool {
     if !has_feature {
-        println!("SKIPPED: userfaultfd: this kernel lacks minor faults or write tracking");
+        println!("SKIPPED: minor faults or write tracking of userfaultfd: this kernel has it not");
     }
     has_feature
 }
@@ -74,6 +76,25 @@ fn later_freezes_copy_and_hash_only_what_has_changed() {
     assert!(resident_bytes(images.iter().map(|image| &**image)) < HEAP_BYTES + 10 * MIB);
     check(&fork(&pool, &images[0], 1)[0], HEAP_PAGES, 8);
     check(&fork(&pool, &images[10], 1)[0], 64, 100);
+}
+
+#[test]
+fn worker_gets_its_layers_read_only_and_sealed() {
+    // Only root may look at the descriptors of a worker.
+    let pool = pool();
+    if !pool.has_groups() {
+        return;
+    }
+    let parent = filled_machine(&pool);
+    freeze(&parent);
+
+    let process = format!("/proc/{}", parent.pid().unwrap());
+    assert!(fs::read_link(format!("{process}/fd/1")).unwrap().to_string_lossy().contains("farfork-branch"));
+    let mode = fs::symlink_metadata(format!("{process}/fd/1")).unwrap().permissions().mode();
+    assert_eq!(mode & 0o200, 0, "the descriptor is not open for writing");
+
+    let reopened = fs::OpenOptions::new().write(true).open(format!("{process}/fd/1")).unwrap();
+    assert_eq!(reopened.write_all_at(&[1], 0).unwrap_err().raw_os_error(), Some(libc::EPERM));
 }
 
 #[test]

@@ -73,8 +73,12 @@ pub(crate) fn mmap_file_over_ram(scene: &Scene) -> Outcome {
 
 /// Succeeds if the call passes the filter. The kernel may still refuse it, since the worker of a test has no disk cache.
 fn mmap_cache(at: usize, protection: libc::c_int, sharing: libc::c_int) -> Outcome {
-    let (flags, cache) = (int(sharing | libc::MAP_FIXED | libc::MAP_NORESERVE), crate::sys::guest_memory::DISK_CACHE_FD.into());
-    let result = call(libc::SYS_mmap, [at, PAGE_SIZE, int(protection), flags, cache, 0]);
+    mmap_descriptor(crate::sys::guest_memory::DISK_CACHE_FD.into(), at, protection, sharing)
+}
+
+fn mmap_descriptor(descriptor: usize, at: usize, protection: libc::c_int, sharing: libc::c_int) -> Outcome {
+    let flags = int(sharing | libc::MAP_FIXED | libc::MAP_NORESERVE);
+    let result = call(libc::SYS_mmap, [at, PAGE_SIZE, int(protection), flags, descriptor, 0]);
     effect(result == Ok(at) || matches!(result, Err(libc::EBADF | libc::ENODEV | libc::EACCES)))
 }
 
@@ -92,6 +96,15 @@ pub(crate) fn mmap_cache_shared(scene: &Scene) -> Outcome {
 
 pub(crate) fn mmap_cache_as_code(scene: &Scene) -> Outcome {
     mmap_cache(scene.page, ALL, libc::MAP_PRIVATE)
+}
+
+/// Maps the descriptor at which a worker receives sealed layers. As in [`mmap_cache`], passing the filter is a success.
+pub(crate) fn mmap_layer_shared(scene: &Scene) -> Outcome {
+    mmap_descriptor(int(libc::STDOUT_FILENO), scene.page, READ_WRITE, libc::MAP_SHARED)
+}
+
+pub(crate) fn mmap_layer_as_code(scene: &Scene) -> Outcome {
+    mmap_descriptor(int(libc::STDOUT_FILENO), scene.page, ALL, libc::MAP_PRIVATE)
 }
 
 pub(crate) fn munmap_ram(scene: &Scene) -> Outcome {
@@ -187,6 +200,18 @@ pub(crate) fn userfaultfd_of_device(scene: &Scene) -> Outcome {
 
 pub(crate) fn userfaultfd_hello(scene: &Scene) -> Outcome {
     init_userfaultfd(scene.gift())
+}
+
+/// Ends the tracking of a page through the provided userfaultfd, and then fills it, to show the node that the calls ran.
+pub(crate) fn userfaultfd_reregister(scene: &Scene) -> Outcome {
+    // The ioctls `UFFDIO_UNREGISTER` and `UFFDIO_REGISTER`. Their arguments begin with an address and a length.
+    const UNREGISTER: usize = 0x8010_AA01;
+    const REGISTER: usize = 0xC020_AA00;
+    const MODE_MISSING: usize = 1;
+    let mut range = [scene.process(), PAGE_SIZE, MODE_MISSING, 0];
+    does(libc::SYS_ioctl, [scene.gift(), UNREGISTER, at_mut(&mut range)])?;
+    does(libc::SYS_ioctl, [scene.gift(), REGISTER, at_mut(&mut range)])?;
+    userfaultfd_fill(scene)
 }
 
 /// Fills a page of the node's memory through the provided userfaultfd. `scene.number` is the page's address.
