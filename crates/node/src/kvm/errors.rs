@@ -44,6 +44,7 @@ pub(super) fn save_error(error: SaveError) -> EngineError {
         SaveError::Disk(DiskError::Unavailable(_)) => ErrorKind::SourceLost,
         SaveError::Disk(_) => ErrorKind::Store,
         SaveError::Unsettled => ErrorKind::NotSettled,
+        SaveError::Incomplete(_) => ErrorKind::SourceLost,
         SaveError::Head(_) | SaveError::Manifest(_) => ErrorKind::BadImage,
     };
     EngineError { kind, message: error.to_string(), remedy: error.remedy().to_owned() }

@@ -1,7 +1,7 @@
 //! Post-copy children, whose memory arrives while they run. They read exactly the image in any order of arrival, and are killed
 //! if a page is missing or wrong.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::os::fd::AsFd;
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
@@ -9,9 +9,9 @@ use std::time::Duration;
 use rustix::event::{PollFd, PollFlags, poll};
 use types::{Digest, ExtentIndex, GuestAddress, Manifest};
 use vm::harness::{class, count, held, seed};
-use vm::host_image::{EXTENT_LEN, PublishError};
-use vm::image::Image;
+use vm::host_image::{Delta, EXTENT_LEN, Local, PublishError};
 use vm::image::manifest::Content;
+use vm::image::{Image, Policy};
 use vm::machine::Ended;
 use vm::pool::Jailed;
 use vm::probe::{self, Command, Fault};
@@ -312,6 +312,78 @@ fn a_settled_host_image_is_an_ordinary_image() {
     assert!(frozen.report.copied_extents >= 1 && frozen.report.copy > Duration::ZERO, "{:?}", frozen.report);
     assert_eq!(crate::save::TestStore::new().save(&image).digest(), host_image.digest());
     assert!(host_image.evict(0, &[0, 1, 63]).unwrap().is_empty(), "a settled image must not be evicted in part");
+}
+
+#[test]
+fn worker_without_cgroups_may_fork_again_once_its_memory_has_arrived() {
+    let pool = Pool::open(vm::harness::host(), vm::pool::Settings { groups: None, ..crate::workers::settings() }).unwrap();
+    let pager = Pager::of(&image(&pool, class(MIB, 1), PAGES));
+    let (host_image, image) = pager.open(&pool);
+    let child = fork(&pool, &image, 1).remove(0);
+    assert_eq!(child.read_hole(0, true).unwrap(), libc::EAGAIN);
+
+    for extent in host_image.data_extents(0).flatten().map(ExtentIndex) {
+        pager.inner.answer(&host_image, 0, extent);
+    }
+    host_image.settle().unwrap();
+    let started = std::time::Instant::now();
+    while host_image.resident().children > 0 {
+        assert!(started.elapsed() < TIMEOUT, "the child was not released");
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    assert_eq!(child.read_hole(0, true).unwrap(), 0);
+}
+
+#[test]
+fn freezes_are_incremental_while_memory_is_arriving() {
+    let pool = pool();
+    let pager = Pager::of(&image(&pool, class(MIB, 1), PAGES));
+    let (_host_image, image) = pager.open(&pool);
+    let child = fork(&pool, &image, 1).remove(0);
+
+    child.call(0, Command::Fill { first: probe::first_work_page(), count: 1000, epoch: 8 }).unwrap();
+    assert!(child.freeze().unwrap().report.dirty_pages >= 1000);
+    let second = child.freeze().unwrap();
+    assert!(second.report.dirty_pages < 50 && second.image.unsettled().is_some(), "{:?}", second.report);
+    check(&fork(&pool, &second.image, 1)[0], 1000, 8);
+}
+
+#[test]
+fn scattered_changes_are_verified_and_applied_to_their_base() {
+    let pool = pool();
+    if !pool.policy().allows_loose_pages {
+        return println!("SKIPPED: write tracking of userfaultfd: this kernel has it not");
+    }
+    let base = image(&pool, class(64, 1), 8000);
+    let parent = fork(&pool, &base, 1).remove(0);
+    let pages = || (0..8000).step_by(32).map(|page| types::PageIndex(probe::first_work_page().0 + page));
+    for first in pages() {
+        parent.call(0, Command::Fill { first, count: 1, epoch: 8 }).unwrap();
+    }
+    let branch = parent.freeze().unwrap().image;
+    let manifest = branch.manifest().unwrap();
+    let known: HashMap<_, _> = manifest.pages(0).iter().map(|page| (page.digest(), Arc::clone(page))).collect();
+
+    // With this many runs, a layer would take the extents between the changed ones too.
+    let policy = Policy { slack_bytes: 0, ..pool.policy() };
+    let delta = Delta::if_scattered(&base, manifest.head(), &known, policy).unwrap();
+    for (region, extent) in delta.missing() {
+        assert!(delta.add(region, extent, &[1; EXTENT_LEN]).is_err(), "wrong data is refused");
+        delta.add(region, extent, &branch.resident_extent(region, extent).unwrap()[..]).unwrap();
+    }
+
+    let pager = Pager::of(&branch);
+    let local = Local { hold: None, base: Some(&base), pages: known, patched: Some(delta.finish().unwrap()) };
+    let opened = (branch.digest().unwrap(), manifest.head().clone());
+    let (host_image, image) = HostImage::open_remote(pool.host(), opened, local, Arc::clone(&pager.inner) as _).unwrap();
+    assert_eq!(host_image.data_bytes(), 0, "nothing is left to fetch");
+    assert!(image.regions()[0].loose_page_count() >= pages().count() as u64 / 2);
+
+    let child = fork(&pool, &image, 1).remove(0);
+    for first in pages() {
+        assert_eq!(child.call(0, Command::Verify { first, count: 1, epoch: 8 }).unwrap()[0], 0);
+        assert_eq!(child.call(0, Command::Verify { first: types::PageIndex(first.0 + 1), count: 15, epoch: 7 }).unwrap()[0], 0);
+    }
 }
 
 #[test]
