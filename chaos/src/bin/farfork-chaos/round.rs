@@ -74,7 +74,12 @@ pub(crate) async fn run(
 ) -> Result<Report> {
     let began = Instant::now();
     let loses_data = faults.iter().any(Fault::loses_data);
-    let before = workload.prepare(cluster, round, &mut faults[0]).await;
+
+    // The chain has its own generator, so that it does not affect the round's other choices.
+    let mut chain = workload.plan_chain(round, Rng::with_seed(!rng.get_seed()), !faults[0].corrupts_packs());
+    let mut before = chain.grow(cluster).await;
+    before.add(workload.prepare(cluster, round, &mut faults[0]).await);
+
     let builds = match &faults[0] {
         // The new template could lose data before it has a second copy.
         fault if fault.corrupts_packs() => Some(false),
@@ -83,7 +88,12 @@ pub(crate) async fn run(
     let recovery = Recovery::pending(cluster);
     let watch = Watch::start(cluster);
     let mut work_rng = rng.fork();
-    let work = workload.run(cluster, round, builds, &mut work_rng, &recovery);
+    let work = async {
+        let running = workload.run(cluster, round, builds, &mut work_rng, &recovery);
+        let (mut outcome, chain_outcome) = tokio::join!(running, chain.finish(cluster));
+        outcome.add(chain_outcome);
+        outcome
+    };
     let breaking = async {
         let each = faults.iter().map(|fault| run_fault(cluster, workload, fault, &faults));
         let seen = futures_util::future::join_all(each).await;

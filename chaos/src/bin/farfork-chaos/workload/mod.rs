@@ -3,8 +3,10 @@
 //! Each template has 32 files of random bytes and their checksums. A job's task reads one file and prints a random ID; a child
 //! on another host reads all files from its disk, and those that its parent wrote just before the fork. This detects wrong bytes,
 //! lost or duplicated tasks, mixed-up templates, and children that share a sibling's identity. Machines also append
-//! to a volume, which must keep everything that they have flushed, claim an effect, and move.
+//! to a volume, which must keep everything that they have flushed, claim an effect, and move. Others form chains of branches and
+//! checkpoints.
 
+mod chains;
 mod garbage;
 mod history;
 mod jobs;
@@ -177,6 +179,7 @@ impl Workload {
         let recovery = Recovery::pending(cluster);
         recovery.mark_done();
         outcome.note_all([self.claim_and_move(cluster, &template, [parent, (parent + 1) % count], &recovery).await], true);
+        outcome.note_all([chains::remove_checkpoints(cluster, &self.run).await], true);
         // This may remove `template`, so it comes after the last use.
         outcome.note_all([self.forget_old(cluster).await], true);
         outcome.note_all([self.stored(cluster).await.map(drop), templates::uploaded(cluster).await], true);
@@ -229,7 +232,7 @@ impl Workload {
     }
 }
 
-/// Removes the jobs, templates and volumes that a run has left in a cluster.
+/// Removes the jobs, checkpoints, templates and volumes that a run has left in a cluster.
 pub(crate) async fn clean(cluster: &Cluster, run: &str) -> Result<(), Failure> {
     let (client, prefix) = (&cluster.hosts[0].client, templates::prefix(run));
     for job in client.get::<JobsAnswer>("/v1/jobs").await?.value.jobs {
@@ -240,6 +243,7 @@ pub(crate) async fn clean(cluster: &Cluster, run: &str) -> Result<(), Failure> {
             client.delete::<RemovedAnswer>(&format!("/v1/jobs/{}", job.id)).await?;
         }
     }
+    chains::remove_checkpoints(cluster, run).await?;
     for template in client.get::<TemplatesAnswer>("/v1/templates").await?.value.templates {
         if template.name.starts_with(&prefix) {
             templates::remove(cluster, &template.name).await?;
