@@ -14,6 +14,7 @@ mod exec;
 mod history;
 mod http;
 mod images;
+mod incremental;
 mod kernels;
 mod lazy;
 mod links;
