@@ -44,6 +44,7 @@ TERMINAL_BENCH ?=
 MIRRORS ?=
 TERMINAL_BENCH_ARGS ?=
 BENCH_ARGS ?=
+BRANCHES_ARGS ?=
 CHAOS_ARGS ?=
 PROGRESS := ./deploy/progress.sh
 # Installing mostly waits for downloads, so it runs beside the compiler.
@@ -55,7 +56,7 @@ CARGO_HOME ?= $(HOME)/.cargo
 export PATH := $(CARGO_HOME)/bin:$(NODE_BIN):$(PATH):/usr/sbin:/sbin
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-guest demo-program check test test-integrations test-all test-inputs test-programs integration-inputs integration-programs setup-test setup-lint test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build client wheel guest sandboxes package image release check-chart test-kubernetes test-release bench chaos soak terminal-bench verify lint lint-builds fix audit fuzz
+.PHONY: help demo demo-guest demo-program check test test-integrations test-all test-inputs test-programs integration-inputs integration-programs setup-test setup-lint test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build client wheel guest sandboxes package image release check-chart test-kubernetes test-release bench bench-branches chaos soak terminal-bench verify lint lint-builds fix audit fuzz
 
 help: ## print this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 14
@@ -242,6 +243,11 @@ bench: setup ## measure every row of docs/performance.md, local, remote, cluster
 	$(BENCH) soft --demo --json target/bench/soft.json $(BENCH_ARGS)
 	$(BENCH) remote --json target/bench/remote.json $(BENCH_ARGS)
 	$(BENCH) report target/bench
+
+bench-branches: build guest sandboxes ## measure branches and checkpoints of machines with large heaps into target/bench (BRANCHES_ARGS="--rows M1,M3"; docs/performance/branches.md)
+	@mkdir -p target/bench
+	PYTHONPATH=python:bench python3 -m branches --farfork "$${CARGO_TARGET_DIR:-target}/release/farfork" \
+		--json target/bench/branches.json $(BRANCHES_ARGS)
 
 chaos: setup-build guest ## start a test cluster, inject rounds of faults, and check that nothing is lost (CHAOS_ARGS="--rounds 100 --seed 7"; docs/chaos.md)
 	@$(PROGRESS) "compiling farfork-chaos" cargo build --profile quick --package farfork --package farfork-chaos --features farfork/testing
