@@ -290,7 +290,8 @@ impl Moves {
         let mut offer = None;
         let sending = async {
             self.local.change(&guard, Service::stop_vcpus).await?;
-            let (frozen, mut arrival) = self.freeze_for_move(&guard, handover).await?;
+            let (frozen, mut arrival) =
+                self.freeze_for_move(&guard, handover, crate::fork::opens_provisional(&state, to)).await?;
             self.local.member()?.lend(to, ImageKey { tenant: arrival.record.tenant.clone(), digest: frozen.digest });
             offer = Some(frozen);
             volumes.publish_written(&mut arrival.record).await?;
@@ -347,7 +348,12 @@ impl Moves {
     }
 
     /// Freezes a stopped machine, and closes its ports, which the other node may open on the same host.
-    async fn freeze_for_move(&self, guard: &MachineGuard, handover: Uuid) -> Result<(Offer, Arrival), OperationError> {
+    async fn freeze_for_move(
+        &self,
+        guard: &MachineGuard,
+        handover: Uuid,
+        allows_provisional: bool,
+    ) -> Result<(Offer, Arrival), OperationError> {
         let id = guard.id();
         let (mut spec, from) =
             (spec_of(ForkRequest::of(ForkSource::Machine(id.to_string())))?, self.local.member()?.name().to_string());
@@ -356,7 +362,7 @@ impl Moves {
             let mut record = service.machines().full_record(id)?;
             record.history = Some(history::with_event(&history_in(&record), history::event(EventKind::Move, id, Some(from))));
             spec.settings = MachineSettings::for_move(record.clone(), None)?;
-            let offer = service.offer(&spec)?;
+            let offer = service.offer(&spec, allows_provisional)?;
             let source = RemoteSource {
                 image: offer.digest.to_string(),
                 holders: offer.holders.iter().map(ToString::to_string).collect(),

@@ -239,6 +239,15 @@ pub trait Images: Send + Sync + 'static {
     /// [`EngineError`] of kind [`ErrorKind::UnknownImage`].
     fn digest(&self, image: ImageId) -> Result<Digest, EngineError>;
 
+    /// Returns a provisional digest of an image that was frozen before its memory was copied, or `None` for any other image. Other
+    /// nodes can open the image by it at once, from this node only.
+    ///
+    /// # Errors
+    /// As [`Images::digest`].
+    fn provisional_digest(&self, _image: ImageId) -> Result<Option<Digest>, EngineError> {
+        Ok(None)
+    }
+
     /// Returns how much of an image is resident. An image created or loaded on this node is fully resident and has no sources.
     ///
     /// # Errors

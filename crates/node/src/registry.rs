@@ -290,6 +290,13 @@ impl Registry {
         }
     }
 
+    /// Records the provisional digest by which an image was offered to another node.
+    pub fn offered_image(&self, id: ImageId, provisional_digest: Digest) {
+        if let Some(image) = self.lock().images.get_mut(&id) {
+            image.provisional_digest = Some(provisional_digest);
+        }
+    }
+
     /// Records that an image was saved under a name.
     pub fn saved_image(&self, facts: ImageFacts, name: FullName) {
         if let Some(image) = self.lock().images.get_mut(&facts.id) {
@@ -417,7 +424,9 @@ impl Inner {
         let id = match given.parse::<Digest>() {
             Ok(digest) => {
                 let mut images = self.images.values().filter(|image| is_of(image));
-                images.find(|image| image.facts.digest == Some(digest)).map(|image| image.facts.id)
+                images
+                    .find(|image| image.facts.digest == Some(digest) || image.provisional_digest == Some(digest))
+                    .map(|image| image.facts.id)
             }
             Err(_) => resolve(given, &self.images, is_of, ImageId::as_uuid, ImageId::from_uuid)?,
         };

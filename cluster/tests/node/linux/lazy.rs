@@ -3,7 +3,7 @@
 use types::{Digest, EXTENT_LEN};
 
 use super::disks::{only_child, open_bytes, read, write};
-use super::{BASE, cpu, exec, fork, in_time, node, provide, sh};
+use super::{BASE, PYTHON, cpu, exec, fork, in_time, node, provide, sh};
 use crate::cluster::stage::Cluster;
 use crate::stored::{Archive, Stored};
 use crate::support::{Node, eventually};
@@ -166,6 +166,53 @@ fn real_first_branch_to_a_node_that_only_stores_the_template_sends_only_changed_
     let (sent, dirty) =
         (residency()["wire_bytes"].as_u64().unwrap(), branched["freeze"]["dirty_pages"].as_u64().unwrap() * 4096);
     assert!(sent > 0 && sent < dirty * 2, "{sent} bytes were sent for {dirty} dirty bytes: {branched}");
+}
+
+#[test]
+fn real_large_branch_opens_by_a_provisional_digest_and_is_the_base_of_the_next() {
+    const FILL: &str =
+        "head -c 1000000 /dev/urandom >/dev/shm/seed; for i in $(seq 36); do cat /dev/shm/seed; done >/dev/shm/large";
+    const SUM: &str = "tail -c 3000000 /dev/shm/large | md5sum";
+    let cluster = Cluster::for_linux("provisional", 2, 1);
+    let (node, other) = (cluster.node(0), cluster.node(1));
+    provide(node, PYTHON);
+
+    // Returns the digest in the response, and the settled image on the other node.
+    let branch = |parent: &str| {
+        let branched = node.json(&["branch", parent, "--on", "node-1"]);
+        let child = only_child(&branched);
+        assert_eq!(sh(node, &child, SUM), sh(node, parent, SUM));
+
+        let offered = branched["image"]["digest"].as_str().unwrap().to_owned();
+        let image = |holder: &Node| holder.http("GET", &format!("/v1/images/{offered}"), b"").json();
+        in_time("the branch has arrived", || {
+            let arrived = image(other);
+            arrived["residency"]["is_settled"] == true && arrived["digest"].is_string() && image(node)["digest"].is_string()
+        });
+        let arrived = image(other);
+        assert_eq!(arrived["digest"], image(node)["digest"]);
+        node.json(&["kill", &child]);
+        (offered, arrived)
+    };
+
+    // Only a machine of a resident template has a copier, and the template becomes resident after its second child.
+    node.json(&["fork", PYTHON.name, "-n", "2", "--on", "node-0"]);
+    let can_start_early = vm::harness::host().can_start_early();
+    for attempt in 1.. {
+        let parent = only_child(&node.json(&["fork", PYTHON.name, "--on", "node-0"]));
+        sh(node, &parent, FILL);
+        let (offered, first) = branch(&parent);
+        if can_start_early && first["digest"] == offered.as_str() {
+            assert!(attempt < 3, "no branch was offered by a provisional digest");
+            node.json(&["kill", &parent]);
+            continue;
+        }
+
+        let (_, second) = branch(&parent);
+        let [first, second] = [first, second].map(|image| image["residency"]["wire_bytes"].as_u64().unwrap());
+        assert!(second < first / 4, "{second} bytes were sent after {first}");
+        break;
+    }
 }
 
 #[test]

@@ -22,7 +22,7 @@ use types::NodeId;
 
 use super::Forks;
 use super::local::{spec_of, with_node};
-use super::remote::{Elevated, send_to_member};
+use super::remote::{Elevated, opens_provisional, send_to_member};
 use super::route::{Facts, Placement, Route, Stage, part, place_elsewhere, route};
 
 /// How long a fork waits for an image that no node has in memory. Nodes load their templates after they start.
@@ -134,7 +134,7 @@ impl Forks {
                 }
             }
             Route::Offer { node, state } => {
-                let (offer, mut request) = self.offer_image(caller, request).await?;
+                let (offer, mut request) = self.offer_image(caller, request, opens_provisional(&state, node)).await?;
                 // An older node refuses unknown fields. Its children begin new lineages.
                 if state.nodes.get(&node).is_some_and(|node| node.reads(WITH_HISTORIES)) {
                     request.purpose = request.purpose.or(offer.view.image.inheritance.clone().map(ForkPurpose::Branch));
@@ -152,7 +152,7 @@ impl Forks {
                 Break(self.close_offer(offer, result).await?)
             }
             Route::Peer(address) => {
-                let (offer, request) = self.offer_image(caller, request).await?;
+                let (offer, request) = self.offer_image(caller, request, false).await?;
                 let result = self.send_to_peer(address, &request).await;
                 Break(self.close_offer(offer, result).await?)
             }
@@ -287,9 +287,14 @@ impl Forks {
 
     /// Makes the fork's source image readable by other nodes, first freezing the source if it is a running machine. Returns the
     /// fork request to send to the node that will run the children.
-    async fn offer_image(&self, caller: &Caller, request: &ForkRequest) -> Result<(Offer, ForkRequest), OperationError> {
+    async fn offer_image(
+        &self,
+        caller: &Caller,
+        request: &ForkRequest,
+        allows_provisional: bool,
+    ) -> Result<(Offer, ForkRequest), OperationError> {
         let spec = spec_of(self.resolve_source(caller, request.clone()).await?)?;
-        let offer = self.local.host().run_mutating(move |service| service.offer(&spec)).await?;
+        let offer = self.local.host().run_mutating(move |service| service.offer(&spec, allows_provisional)).await?;
         let holders = offer.holders.iter().map(ToString::to_string).collect();
         let request = ForkRequest {
             from: ForkSource::Remote(RemoteSource { image: offer.digest.to_string(), holders }),
@@ -312,7 +317,10 @@ impl Forks {
     ) -> Result<ForkAnswer, OperationError> {
         match result {
             Ok(answer) => {
-                Ok(ForkAnswer { image: image(&offer.view), freeze: offer.freeze, wall_us: us(offer.began.elapsed()), ..answer })
+                // Clients remove the image on both nodes by this digest, and both know it by a provisional one too.
+                let mut image = image(&offer.view);
+                image.digest = Some(offer.digest.to_string());
+                Ok(ForkAnswer { image, freeze: offer.freeze, wall_us: us(offer.began.elapsed()), ..answer })
             }
             // The other node did not respond, so it may have started children. Keep the image, which those children would need.
             Err(

@@ -49,6 +49,7 @@ use crate::programs::Programs;
 pub use local::check_amounts;
 pub(crate) use local::spec_of;
 pub use nat::{NatForkError, wants_internet};
+pub(crate) use remote::opens_provisional;
 pub(crate) use route::check_open;
 pub use wait::Gone;
 

@@ -161,6 +161,12 @@ impl Images for KvmEngine {
         Ok(known.digest().expect("an image that is hashed or stored has a digest"))
     }
 
+    fn provisional_digest(&self, image: ImageId) -> Result<Option<Digest>, EngineError> {
+        let Some(open) = self.known(image)?.open else { return Ok(None) };
+        let provisional = open.make_provisional().map_err(save_error)?;
+        Ok(provisional.map(|provisional| provisional.digest))
+    }
+
     fn residency(&self, image: ImageId) -> Result<Residency, EngineError> {
         self.residency_of(image)
     }

@@ -24,6 +24,8 @@ use crate::volumes::Volumes;
 
 /// Maximum time to wait for the digests of non-resident extents.
 const DIGESTS_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time that each GiB of a provisional image adds, since its source has yet to copy and hash it.
+const PENDING_TIMEOUT_PER_GIB: Duration = Duration::from_secs(10);
 const DIGESTS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Read access to the engine's images for the pager and the image server.
@@ -40,7 +42,9 @@ impl ImageTable {
 
 impl Catalogue for ImageTable {
     fn find(&self, tenant: &Tenant, image: Digest) -> Option<Offered> {
-        let known = self.lock().best_copy(tenant, image, Fitness::Arriving)?;
+        let state = self.lock();
+        let known = state.best_copy(tenant, image, Fitness::Arriving).or_else(|| state.provisional_copy(tenant, image))?;
+        drop(state);
         offered(known)
     }
 
@@ -199,7 +203,10 @@ impl KvmEngine {
 
 /// Hashes an image. Right after the image was opened, this waits for the digests of non-resident extents.
 pub(super) fn hash(image: &Image) -> Result<(), SaveError> {
-    let deadline = Instant::now() + DIGESTS_TIMEOUT;
+    let provisional = image.unsettled().filter(|host_image| host_image.is_provisional());
+    let gibs = provisional.map_or(0, |host_image| host_image.data_bytes().div_ceil(1 << 30));
+    let deadline = Instant::now() + DIGESTS_TIMEOUT + PENDING_TIMEOUT_PER_GIB * u32::try_from(gibs).expect("at most 32 GiB");
+
     loop {
         match image.manifest() {
             Err(SaveError::Unsettled) if Instant::now() < deadline => std::thread::sleep(DIGESTS_POLL_INTERVAL),

@@ -148,6 +148,12 @@ impl State {
         copies.max_by_key(|known| (known.fitness(), known.open.is_some())).filter(|known| known.fitness() >= least).cloned()
     }
 
+    /// Returns the image that this node has frozen and offered by a provisional digest.
+    pub(super) fn provisional_copy(&self, tenant: &Tenant, digest: Digest) -> Option<KnownImage> {
+        let mut listed = self.images.values().filter(|known| !known.is_retained && known.tenant == *tenant);
+        listed.find(|known| known.open.as_ref().is_some_and(|image| image.provisional(digest).is_some())).cloned()
+    }
+
     /// Returns a retained copy of an image that is fully resident.
     pub(super) fn retained_copy(&self, tenant: &Tenant, digest: Digest) -> Option<KnownImage> {
         let is_copy = |known: &&KnownImage| known.is_retained && known.digest() == Some(digest) && known.tenant == *tenant;
@@ -167,7 +173,7 @@ impl State {
     /// lease, the hasher or a save. Spare children do not count.
     pub(super) fn is_in_use(&self, image: &Arc<Image>) -> bool {
         // The pager holds a reference to the image that it opened, but not to its branches.
-        let opened = image.host_image().filter(|host_image| image.digest() == Some(host_image.digest()));
+        let opened = image.own_host_image();
         let is_arriving = opened.is_some_and(|of| of.stored().is_none() && !of.is_settled() && of.failed().is_none());
         // Two names of one digest share their open image.
         let entries = self.images.values().filter(|known| known.open.as_ref().is_some_and(|open| Arc::ptr_eq(open, image)));
@@ -245,7 +251,7 @@ impl Cache {
     /// closed. They get no name, so they last until they are removed or the node restarts.
     pub(super) fn store_remote_copies(&self, idle: Duration) {
         let is_copy = |known: &KnownImage, image: &Image| {
-            let is_fetched = image.host_image().is_some_and(|of| of.is_settled() && image.digest() == Some(of.digest()));
+            let is_fetched = image.own_host_image().is_some_and(|of| of.is_settled());
             known.stored.is_none() && is_fetched
         };
         let copies: Vec<(ImageId, Tenant, Arc<Image>)> = {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 use api::wire::{Egress, History, Inheritance, Lifecycle, Purpose, Terms};
-use types::{FullName, ImageId, MachineId, Name, Secret, Tenant};
+use types::{Digest, FullName, ImageId, MachineId, Name, Secret, Tenant};
 use uuid::Uuid;
 
 use crate::clock::unix_ms;
@@ -161,6 +161,8 @@ pub struct Image {
     pub built: Arc<[api::wire::StageTook]>,
     /// History for its children, if it is a branch. The children of a saved image begin lineages of their own.
     pub inheritance: Option<Arc<Inheritance>>,
+    /// The provisional digest by which the image was offered or opened. It names the image for as long as that is registered.
+    pub provisional_digest: Option<Digest>,
 }
 
 /// The origin of an image.
@@ -182,6 +184,14 @@ impl Image {
     /// Describes an image that was created or loaded just now.
     #[must_use]
     pub fn new(facts: ImageFacts, origin: Origin, name: Option<FullName>) -> Self {
-        Self { facts, origin, name, created: identity::clock::wall(), built: Arc::from([]), inheritance: None }
+        Self {
+            facts,
+            origin,
+            name,
+            created: identity::clock::wall(),
+            built: Arc::from([]),
+            inheritance: None,
+            provisional_digest: None,
+        }
     }
 }

@@ -164,7 +164,9 @@ impl Service {
                 }
                 let holders: Vec<_> = holders.iter().map(NodeAddress::resolve).collect::<Result<_, _>>()?;
                 let open = OpenSpec { image: *image, tenant: tenant(), holders: holders.concat() };
-                Ok((self.images.register_image(self.engine.open(&open)?, Origin::Remote, None), None))
+                let facts = self.engine.open(&open)?;
+                let provisional_digest = (facts.digest != Some(*image)).then_some(*image);
+                Ok((self.images.register(Image { provisional_digest, ..Image::new(facts, Origin::Remote, None) }), None))
             }
         }
     }

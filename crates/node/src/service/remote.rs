@@ -19,7 +19,7 @@ use crate::registry::Origin;
 pub struct Offer {
     /// The image, and how much of it is in this node's memory.
     pub view: ImageView,
-    /// The image's digest.
+    /// The digest by which the other node opens the image. It may be a provisional one.
     pub digest: Digest,
     /// Addresses of the nodes that can serve the image: this node, and the nodes from which this node fetches it.
     pub holders: Vec<SocketAddr>,
@@ -31,11 +31,12 @@ pub struct Offer {
 }
 
 impl Service {
-    /// Prepares an image for a fork on another node.
+    /// Prepares an image for a fork on another node. With `allows_provisional`, a large new image is offered by a provisional
+    /// digest, before it has been copied and hashed.
     ///
     /// # Errors
     /// [`NodeError`] if the image is unavailable or this node is not reachable by others. Nothing is left behind.
-    pub fn offer(&self, spec: &ForkSpec) -> Result<Offer, NodeError> {
+    pub fn offer(&self, spec: &ForkSpec, allows_provisional: bool) -> Result<Offer, NodeError> {
         let began = Instant::now();
         check_numbers(spec)?;
         if matches!(spec.from, ForkFrom::Remote { .. }) {
@@ -48,9 +49,17 @@ impl Service {
         let (image, freeze) = self.origin_of(spec)?;
         self.images.mark_used(image.facts.id);
         let is_new_image = spec.from.makes_an_image();
-        let ready = || {
+        let ready = || -> Result<(Vec<SocketAddr>, Digest, ImageView), NodeError> {
             check_image(&image, spec)?;
             let advertised = self.network()?.advertised()?;
+            if allows_provisional
+                && is_new_image
+                && let Some(digest) = self.engine.provisional_digest(image.facts.id)?
+            {
+                self.images.registry.offered_image(image.facts.id, digest);
+                return Ok((advertised.into_iter().take(HOLDERS_MAX).collect(), digest, self.images.view(image.clone())));
+            }
+
             let digest = self.images.digest_of(image.facts.id)?;
             let view = self.images.view(image.clone());
             Ok((holders(advertised, &view), digest, view))

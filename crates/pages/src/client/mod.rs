@@ -297,6 +297,27 @@ impl Link {
         }
     }
 
+    /// Requests the digests of pending extents, and returns one for each. Extents beyond [`wire::DIGESTS_MAX`] are left out.
+    ///
+    /// # Errors
+    /// [`LinkError`] if the holder refuses, is unreachable or violates the protocol.
+    pub async fn digests(
+        &self,
+        lease: &LeaseToken,
+        image: Digest,
+        extents: &[ExtentId],
+        timeout: Duration,
+    ) -> Result<Vec<Digest>, LinkError> {
+        let count = extents.len().min(wire::DIGESTS_MAX);
+        let request = Request::Digests { lease: lease.clone(), image, extents: wire::List::first_of(extents.iter().copied()) };
+        match self.ask(&request, timeout).await? {
+            Response::HashPage(bytes) if bytes.len() == count * 32 => {
+                Ok(bytes.chunks_exact(32).map(|chunk| Digest::from_bytes(chunk.try_into().expect("32 bytes"))).collect())
+            }
+            other => Err(unexpected(&other)),
+        }
+    }
+
     /// Requests extents and passes each one to `each` as it arrives: only requested extents, and none twice. `Ok` means that
     /// all have arrived; after an error, the extents already delivered remain valid. Dropping the future cancels the request.
     ///

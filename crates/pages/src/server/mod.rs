@@ -28,7 +28,7 @@ pub use quinn::{RecvStream, SendStream};
 use types::{Digest, Tenant};
 
 use crate::endpoint::{self, Limits, StartError, Tuning};
-use crate::wire::{self, ExtentId, HashPageBytes, Hints, LeaseToken, Opened, Refusal, Renewed, Urgency};
+use crate::wire::{self, ExtentId, HashPageBytes, Hints, LeaseToken, Opened, Refusal, RefusalCode, Renewed, Urgency};
 use identity::trust::Trust;
 use identity::{Certificate, Identity, Peer};
 
@@ -70,6 +70,21 @@ pub trait ImageStore: Send + Sync + 'static {
         region: u8,
         page: u32,
     ) -> BoxFuture<'a, Result<HashPageBytes, Refusal>>;
+
+    /// Returns the digests of extents of an image that was opened by a provisional digest, in the order of `extents`.
+    ///
+    /// # Errors
+    /// A [`Refusal`]; it is sent to the peer.
+    fn digests<'a>(
+        &'a self,
+        peer: &'a Peer,
+        lease: &'a LeaseToken,
+        image: Digest,
+        extents: Vec<ExtentId>,
+    ) -> BoxFuture<'a, Result<HashPageBytes, Refusal>> {
+        let _ = (peer, lease, extents);
+        Box::pin(std::future::ready(Err(Refusal::new(RefusalCode::UnknownImage, format!("provisional image {image}")))))
+    }
 
     /// Returns an extent of an image. The server calls this once per requested extent, so a response stops as soon as its lease
     /// ends.

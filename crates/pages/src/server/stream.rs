@@ -134,6 +134,9 @@ impl Exchange {
             Request::HashPage { lease, image, region, page } => {
                 store.hash_page(&peer, &lease, image, region, page).await.map(Response::HashPage)
             }
+            Request::Digests { lease, image, extents } => {
+                store.digests(&peer, &lease, image, extents.into_vec()).await.map(Response::HashPage)
+            }
             Request::Renew { lease } => store.renew(&peer, &lease).map(Response::Renewed),
             Request::Release { lease } => store.release(&peer, &lease).map(|()| Response::Done),
             Request::Hints { lease, image, runs } => store.hints(&peer, &lease, image, runs).map(|()| Response::Done),

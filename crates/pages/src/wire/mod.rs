@@ -37,6 +37,8 @@ pub const ALPN_PAGES: &[u8] = b"farfork-pages/1";
 
 /// Maximum number of extents in a request.
 pub const EXTENTS_MAX: usize = 16;
+/// Maximum number of extents in a [`Request::Digests`]. Their digests fill a hash page.
+pub const DIGESTS_MAX: usize = HASH_PAGE_SIZE_MAX / 32;
 /// Maximum size of a lease token.
 pub const LEASE_SIZE_MAX: usize = 512;
 /// Maximum number of extent runs in a list of prefetch hints. An image's head allows fewer runs; hints need more because the
@@ -149,6 +151,17 @@ pub enum Request {
         /// Digest of an ancestor or an earlier branch, whose RAM the reader has in memory.
         base: Digest,
     },
+    /// Requests the digests of extents that a provisional manifest lists as pending. It is sent only to the node that froze the
+    /// image. The response is a [`Response::HashPage`] with the digests in request order. For more than [`EXTENTS_MAX`] extents, it
+    /// waits until the whole image is hashed.
+    Digests {
+        /// Token of the read lease.
+        lease: LeaseToken,
+        /// Provisional digest of the image.
+        image: Digest,
+        /// The extents.
+        extents: List<ExtentId, DIGESTS_MAX>,
+    },
 }
 
 /// Parameters of a [`Request::Extents`].
@@ -226,7 +239,7 @@ pub enum Response {
     Refused(Refusal),
     /// Response to [`Request::Open`].
     Opened(Opened),
-    /// Response to [`Request::HashPage`].
+    /// Response to [`Request::HashPage`] and [`Request::Digests`].
     HashPage(HashPageBytes),
     /// Response to [`Request::Renew`].
     Renewed(Renewed),

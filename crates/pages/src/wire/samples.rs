@@ -7,8 +7,8 @@ use types::manifest::WorkingSetRun;
 use types::{Digest, ExtentIndex, Tenant};
 
 use super::{
-    Encoding, ExtentHeader, ExtentId, ExtentsRequest, HashPageBytes, Hints, LeaseToken, Opened, Refusal, RefusalCode, Renewed,
-    Request, Response, Urgency, Wanted,
+    Encoding, ExtentHeader, ExtentId, ExtentsRequest, HashPageBytes, Hints, LeaseToken, List, Opened, Refusal, RefusalCode,
+    Renewed, Request, Response, Urgency, Wanted,
 };
 
 /// Returns a sample of every request, with its name.
@@ -37,6 +37,7 @@ pub fn requests() -> Vec<(&'static str, Bytes)> {
         ("release", Request::Release { lease: lease() }),
         ("hints", hints),
         ("patches", Request::Patches { request: extents, base: Digest::of(b"base") }),
+        ("digests", Request::Digests { lease: lease(), image, extents: List::first_of([id(0, 7), id(1, 70_000)]) }),
     ];
     all.into_iter().map(|(name, request)| (name, request.encode())).collect()
 }

@@ -1,16 +1,16 @@
 //! Reads the images that a node serves to others, from memory or from the store.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use pages::server::Extent;
-use pages::wire::{Refusal, RefusalCode};
+use pages::wire::{EXTENTS_MAX, ExtentId, Refusal, RefusalCode};
 use store::StoredImage;
-use types::{EXTENT_LEN, ExtentIndex, Manifest};
+use types::{Digest, EXTENT_LEN, ExtentIndex, Manifest};
 use vm::HostImage;
 use vm::image::manifest::Content as Read;
-use vm::image::{Image, SaveError};
+use vm::image::{DigestCell, Image, Provisional, SaveError};
 
 use crate::pager::without_peers;
 
@@ -42,6 +42,39 @@ impl Content {
             Self::Open(image) => image.first_touches(),
             Self::Stored(_) => Vec::new(),
         }
+    }
+
+    /// Returns the provisional manifest that `image` names, if it names one.
+    pub(super) fn provisional(&self, image: Digest) -> Option<&Provisional> {
+        match self {
+            Self::Open(open) => open.provisional(image),
+            Self::Stored(_) => None,
+        }
+    }
+
+    /// Returns the cell for the image's ordinary digest.
+    pub(super) fn digest_cell(&self) -> DigestCell {
+        match self {
+            Self::Open(image) => image.digest_cell(),
+            Self::Stored(stored) => Arc::new(OnceLock::from(stored.digest())),
+        }
+    }
+
+    /// Returns the digests of extents, which must be within the image. A few are hashed at once; more wait for the manifest.
+    pub(super) async fn digests(&self, extents: Vec<ExtentId>) -> Result<Vec<Digest>, Refusal> {
+        if let Self::Open(image) = self
+            && extents.len() <= EXTENTS_MAX
+            && image.digest().is_none()
+        {
+            let image = Arc::clone(image);
+            let hashing = self.blocking(move |_| -> Result<Vec<Digest>, SaveError> {
+                extents.iter().map(|id| image.hash_extent(usize::from(id.region), id.extent)).collect()
+            });
+            return hashing.await?.map_err(failed);
+        }
+
+        let manifest = self.manifest().await?;
+        Ok(extents.iter().map(|id| manifest.extent_digest(usize::from(id.region), id.extent)).collect())
     }
 
     /// Returns the image's manifest, hashing the image first if necessary.

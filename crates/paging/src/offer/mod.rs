@@ -25,7 +25,7 @@ use identity::{Peer, Trust};
 use pages::server::{Extent, ImageStore, ReadBase};
 use pages::wire::{Blob, ExtentId, HashPageBytes, Hints, LeaseToken, Opened, Refusal, RefusalCode, Renewed, Urgency};
 use parking_lot::{Mutex, MutexGuard};
-use types::manifest::{HASH_PAGE_DIGESTS, WorkingSetRun};
+use types::manifest::{HASH_PAGE_DIGESTS, WorkingSetRun, encode_hash_page};
 use types::{Digest, ExtentIndex, Manifest, NodeId, Tenant};
 use vm::host_image::EXTENT_LEN;
 
@@ -67,7 +67,8 @@ pub struct Offered {
 
 /// Looks up images by digest.
 pub trait Catalogue: Send + Sync {
-    /// Returns a tenant's image if it is on this node and has been hashed.
+    /// Returns a tenant's image if it is on this node and has been hashed, or if `image` is the provisional digest of one that
+    /// this node has frozen.
     fn find(&self, tenant: &Tenant, image: Digest) -> Option<Offered>;
 
     /// Like [`Self::find`], for the base of patches, which may have been removed.
@@ -212,12 +213,15 @@ impl ImageServer {
             }
         };
         self.wait_for_grant(peer, tenant, image).await?;
-        let manifest = offered.content.manifest().await?;
+        let (manifest, nonce) = match offered.content.provisional(image) {
+            Some(provisional) => (Arc::clone(&provisional.manifest), Some(provisional.nonce)),
+            None => (offered.content.manifest().await?, None),
+        };
         let head = manifest.head().encode().map_err(|error| Refusal::new(RefusalCode::Failed, error))?;
         let mut related = self.lock().sent.before(peer.node, offered.origin);
         related.truncate(RELATED_MAX);
         let changes = related.first().and_then(|earlier| self.changes_since(tenant, *earlier, &manifest));
-        let about = About { pattern_pages: offered.pattern_pages, sends_patches: true, related };
+        let about = About { pattern_pages: offered.pattern_pages, sends_patches: true, related, nonce };
         let about = Blob::new(about.encode()).expect("metadata fits into a blob");
         let is_complete = offered.content.arriving().is_none();
         let first = offered.content.first_touches();
@@ -238,7 +242,9 @@ impl ImageServer {
         }
         let now = self.began.elapsed();
         let Granted { token, lasts } = state.leases.grant(now, peer.node, tenant.clone(), image).map_err(refusal)?;
-        offered.origin.into_iter().for_each(|origin| state.sent.add(peer.node, origin, image));
+        if let Some(origin) = offered.origin {
+            state.sent.add(peer.node, origin, offered.content.digest_cell());
+        }
         let held = state.held.entry(image).or_default();
         // Replace the tenant's previously leased copy of this image, whose fetch may have failed since.
         held.retain(|held| held.offered.tenant != *tenant);
@@ -269,6 +275,31 @@ impl ImageServer {
         let pairs = (0..regions).flat_map(|region| earlier.pages(region).iter().zip(manifest.pages(region)));
         let encoded = Changes::between(pairs).encode()?;
         Blob::new(encoded).ok()
+    }
+
+    async fn digests(
+        &self,
+        peer: &Peer,
+        lease: &LeaseToken,
+        image: Digest,
+        extents: Vec<ExtentId>,
+    ) -> Result<HashPageBytes, Refusal> {
+        let Held { offered, manifest } = self.allowed(peer, lease, image, None)?;
+        if offered.content.provisional(image).is_none() {
+            return Err(unknown(image));
+        }
+
+        let regions = &manifest.head().regions;
+        let is_within =
+            |id: &ExtentId| regions.get(usize::from(id.region)).is_some_and(|region| id.extent.0 < region.map.extent_count());
+        if !extents.iter().all(is_within) {
+            return Err(Refusal::new(RefusalCode::OutOfRange, "the request names extents outside the image"));
+        }
+
+        let digests = offered.content.digests(extents).await?;
+        // The lease may have expired or been revoked in the meantime.
+        self.allowed(peer, lease, image, None)?;
+        Blob::new(encode_hash_page(&digests)).map_err(|error| Refusal::new(RefusalCode::Malformed, error))
     }
 
     async fn extent(
@@ -337,6 +368,16 @@ impl ImageStore for ImageServer {
             Ok(Blob::new(bytes).expect("a page has at most 1,024 digests"))
         });
         Box::pin(std::future::ready(answer))
+    }
+
+    fn digests<'a>(
+        &'a self,
+        peer: &'a Peer,
+        lease: &'a LeaseToken,
+        image: Digest,
+        extents: Vec<ExtentId>,
+    ) -> BoxFuture<'a, Result<HashPageBytes, Refusal>> {
+        Box::pin(self.digests(peer, lease, image, extents))
     }
 
     fn extent<'a>(
@@ -472,7 +513,7 @@ pub mod testing {
 
 #[cfg(test)]
 mod tests {
-    use types::manifest::{encode_hash_page, hash_page_digests};
+    use types::manifest::hash_page_digests;
     use types::{CpuProfile, ExtentMap, GuestAddress, Head, LayerIndex, RegionHead, RegionKind, Source};
 
     use super::*;

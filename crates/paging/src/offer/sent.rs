@@ -6,6 +6,7 @@ use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use types::{Digest, ImageId, MachineId, NodeId};
+use vm::image::DigestCell;
 
 /// Number of branches that are remembered for each node, and for how long.
 const BRANCHES_MAX: usize = 1024;
@@ -20,12 +21,13 @@ pub(super) struct Sent(HashMap<NodeId, VecDeque<Branch>>);
 
 struct Branch {
     origin: Origin,
-    digest: Digest,
+    /// The ordinary digest, also of a branch that was opened by a provisional one.
+    digest: DigestCell,
     at: Instant,
 }
 
 impl Sent {
-    pub(super) fn add(&mut self, node: NodeId, origin: Origin, digest: Digest) {
+    pub(super) fn add(&mut self, node: NodeId, origin: Origin, digest: DigestCell) {
         let branches = self.0.entry(node).or_default();
         branches.retain(|branch| branch.origin != origin);
         branches.push_front(Branch { origin, digest, at: Instant::now() });
@@ -35,7 +37,7 @@ impl Sent {
     /// Returns the branches of a machine that a node has opened, and that are older than this one.
     pub(super) fn before(&self, node: NodeId, origin: Option<Origin>) -> Vec<Digest> {
         let is_earlier = |branch: &&Branch| origin.is_some_and(|origin| branch.origin.0 == origin.0 && branch.origin < origin);
-        self.0.get(&node).into_iter().flatten().filter(is_earlier).map(|branch| branch.digest).collect()
+        self.0.get(&node).into_iter().flatten().filter(is_earlier).filter_map(|branch| branch.digest.get().copied()).collect()
     }
 
     /// Forgets the nodes that have opened nothing for long.

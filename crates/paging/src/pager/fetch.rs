@@ -43,6 +43,8 @@ pub(super) struct Fetch {
     /// Notified when a hash page arrives or a source becomes usable.
     pub(super) learned: Notify,
     pub(super) reported: ReportedHints,
+    /// The source that sent the head.
+    pub(super) head_source: Cell<Option<SourceId>>,
     about: About,
     opened_at: Duration,
     /// Whether all RAM of a stored image is being read.
@@ -145,6 +147,7 @@ impl Fetch {
             timer: Notify::new(),
             learned: Notify::new(),
             reported: ReportedHints::default(),
+            head_source: Cell::new(None),
             about,
             opened_at: shared.now(),
             is_filling: Cell::new(false),

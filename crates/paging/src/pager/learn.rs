@@ -155,9 +155,14 @@ impl Fetch {
 
     /// Waits until the digest of an extent is known.
     pub(super) async fn learn_digest(self: &Rc<Self>, region: u8, extent: ExtentIndex) {
+        let id = ExtentId { region, extent };
         let region = usize::from(region);
         let page = (extent.0 / HASH_PAGE_DIGESTS) as usize;
         while self.host_image.digest_of(region, extent).is_none() {
+            if self.host_image.is_pending(region, extent) {
+                return self.resolve(&[id]).await;
+            }
+
             let learned = self.learned.notified();
             // Request this hash page now, ahead of the background pass over all hash pages, because a caller is waiting for it.
             tokio::select! { () = self.request_hash_page(region, page) => {}, () = learned => {} }
@@ -176,6 +181,7 @@ impl Fetch {
             let requests = missing.into_iter().map(|(region, page, _)| self.request_hash_page(region, page));
             futures_util::future::join_all(requests).await;
         }
+        self.resolve_all().await;
         if searches {
             self.find_elsewhere().await;
         }

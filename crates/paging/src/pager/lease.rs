@@ -12,6 +12,7 @@ use futures_util::stream::FuturesUnordered;
 use pages::client::{Link, LinkError};
 use pages::transfer::SourceId;
 use pages::wire::{LeaseToken, Opened, RefusalCode};
+use types::manifest::HASH_PAGE_DIGESTS;
 use types::{Digest, HashPage, Head, Manifest, RegionHead};
 use vm::HostImage;
 use vm::host_image::{Delta, Local, closest};
@@ -38,15 +39,15 @@ const QUARANTINE: Duration = Duration::from_secs(10);
 /// Maximum time to wait for the hash pages that show which memory an image shares with a resident one.
 const SHARING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns hash pages of a remote image: those that it shares with possible bases, those that follow from the holder's changes
+/// Adds hash pages of a remote image to `pages`: those that it shares with possible bases, those that follow from the holder's changes
 /// to them, and the others of its RAM, which are fetched.
 /// With all pages of its RAM, the image can map the memory of another. Without them it is fetched like any other image.
 async fn pages_beside(
+    mut pages: HashMap<Digest, Arc<HashPage>>,
     manifests: &[&Manifest],
     (digest, head): (Digest, &Head),
     (link, opened): (&Link, &Opened),
 ) -> HashMap<Digest, Arc<HashPage>> {
-    let mut pages: HashMap<Digest, Arc<HashPage>> = HashMap::new();
     for manifest in manifests {
         for page in (0..manifest.head().regions.len()).flat_map(|region| manifest.pages(region)) {
             pages.entry(page.digest()).or_insert_with(|| Arc::clone(page));
@@ -123,11 +124,15 @@ impl Fetch {
             let resident: Vec<Arc<Manifest>> = bases.iter().filter_map(|base| base.made_manifest()).collect();
             let manifests: Vec<&Manifest> =
                 resident.iter().map(|manifest| &**manifest).chain(stored.as_ref().map(|stored| &stored.manifest)).collect();
-            let pages = if manifests.is_empty() {
-                HashMap::new()
-            } else {
-                pages_beside(&manifests, (*digest, &head), (&link, &opened)).await
-            };
+            let mut pages = HashMap::new();
+            if let Some(nonce) = about.nonce {
+                // Most hash pages of a provisional manifest list nothing but the marker.
+                let page = HashPage::new(vec![nonce.marker(); HASH_PAGE_DIGESTS as usize]);
+                pages.insert(page.digest(), page);
+            }
+            if !manifests.is_empty() {
+                pages = pages_beside(pages, &manifests, (*digest, &head), (&link, &opened)).await;
+            }
             let base = closest(bases, &head, &pages);
             // An image without a disk does not depend on the store.
             let hold = match shared.library.store().hold(tenant) {
@@ -137,7 +142,7 @@ impl Fetch {
 
             let mut patched = None;
             let mut wire_bytes = 0;
-            if let Some(base) = base.as_ref().filter(|_| about.sends_patches)
+            if let Some(base) = base.as_ref().filter(|_| about.sends_patches && about.nonce.is_none())
                 && let Some(delta) = Delta::if_scattered(base, &head, &pages, shared.pool.policy())
             {
                 match scattered::fetch(&Holder { link: &link, lease: &opened.lease, image: *digest }, base, delta).await {
@@ -148,7 +153,7 @@ impl Fetch {
 
             let asked = shared.now();
             let feed = Arc::new(Feed { key: key.clone(), messages: shared.handle.thread(key.1).clone() });
-            let local = Local { hold, base: base.as_deref(), pages, patched };
+            let local = Local { hold, base: base.as_deref(), pages, patched, nonce: about.nonce };
             let parts = HostImage::open_remote(shared.pool.host(), (*digest, head), local, feed);
             let parts = parts.map_err(|error| PagerError::Open { image: *digest, error: Box::new(error) })?;
             if base.is_some() {
@@ -178,7 +183,7 @@ impl Fetch {
         Err(failures.into_iter().next().unwrap_or(PagerError::NoHolder { image: *digest }))
     }
 
-    /// Adds a node as a source from which this fetch reads extents.
+    /// Adds a node as a source from which this fetch reads extents. `opened` is set for the node that sent the head.
     pub(super) fn add_source(self: &Rc<Self>, link: Link, opened: Option<&Opened>) {
         let id = {
             let mut state = self.state.borrow_mut();
@@ -188,6 +193,7 @@ impl Fetch {
             id
         };
         if let Some(opened) = opened {
+            self.head_source.set(Some(id));
             self.on_opened(id, opened);
         }
         let (this, lasts) = (Rc::clone(self), opened.map(|opened| opened.lease_for));

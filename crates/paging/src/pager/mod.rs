@@ -24,6 +24,7 @@ mod hints;
 mod learn;
 mod lease;
 mod peers;
+mod pending;
 mod place;
 mod request;
 mod scattered;

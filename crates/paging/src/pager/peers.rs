@@ -136,7 +136,12 @@ pub(super) async fn read_blobs(shared: Rc<Shared>, Request { key, holder, wanted
         Ok(opened) => opened,
         Err(error) => return send(Err(error)),
     };
-    about.get_or_init(|| About::decode(&opened.about));
+    let sent = About::decode(&opened.about);
+    if sent.nonce.is_some() {
+        let refusal = wire::Refusal::new(RefusalCode::UnknownImage, "a provisional image cannot be stored");
+        return send(Err(refusal.into()));
+    }
+    about.get_or_init(|| sent);
     if wanted.iter().any(|wanted| wanted.place == Place::Head) {
         send(Ok(Bytes::copy_from_slice(&opened.head)));
     }

@@ -57,6 +57,7 @@ impl Fetch {
         let timeout = self.shared.settings.deadline;
         let is_deferred = self.defers_placement(urgency, &extents);
         let task = self.tasks.spawn(async move {
+            let pending = this.pending_among(extents.iter().copied());
             let base = base.originals(extents).await.map(Arc::new);
             let base_digest = base.as_deref().and_then(Originals::digest);
             let mut placement = Placement::new(&this, request, urgency, base.clone());
@@ -69,7 +70,8 @@ impl Fetch {
                     unknown.extend(this.arrived(request, urgency, apply_patch(response, base.as_deref())));
                 }
             };
-            let ended = link.extents_or_patches(&extents_request, base_digest, timeout, each).await;
+            let receiving = link.extents_or_patches(&extents_request, base_digest, timeout, each);
+            let (ended, ()) = futures_util::future::join(receiving, this.request_digests(&pending)).await;
 
             // Failures are handled on this thread, by trying those extents again.
             for response in placement.finish().await {

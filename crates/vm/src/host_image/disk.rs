@@ -64,7 +64,10 @@ impl Base for RemoteDisk {
         let bytes = match hold.get(digest)? {
             Some(bytes) => bytes,
             // The fetch is over, so the extent was lost in the store.
-            None if host_image.is_settled() => hold.read(host_image.digest, Wanted::extent(region, extent, digest))?,
+            None if host_image.is_settled() => {
+                let image = host_image.image_digest.get().copied().unwrap_or(host_image.digest);
+                hold.read(image, Wanted::extent(region, extent, digest))?
+            }
             None => return Err(DiskError::Absent),
         };
         if bytes.len() != EXTENT_LEN {

@@ -22,8 +22,9 @@
 //! ```
 //!
 //! Invariants:
-//! - Every page in the memfd was verified against the image's digest before it was placed. A page that the pager did not place
-//!   is of unknown origin: the host image is **poisoned**, and its children are killed with `IMAGE_POISONED`.
+//! - Every page in the memfd was verified before it was placed: against the image's digest or, if its extent was pending, against
+//!   a digest from the node that froze the image. A page that the pager did not place is of unknown origin: the host image is
+//!   **poisoned**, and its children are killed with `IMAGE_POISONED`.
 //! - The memfd is mapped only by children, which register the mapping with their userfaultfd before they touch it, and by the
 //!   pager's alias, which is registered too. Other readers use `pread`, which creates no page, and check the presence before
 //!   and after.
@@ -37,6 +38,7 @@ mod disk;
 mod error;
 mod evict;
 mod open;
+mod pending;
 mod presence;
 mod publish;
 mod settle;
@@ -55,11 +57,12 @@ use types::manifest::HashPageError;
 use types::{Digest, EXTENT_SIZE, ExtentIndex, Guard, HashPage, Head, Reason};
 
 use crate::ended::Ended;
-use crate::image::Layer;
+use crate::image::{DigestCell, Layer};
 use crate::sys::uffd::Alias;
 pub use delta::{Delta, Patched};
 pub use error::{AwaitError, LoadExtentError, OpenError, PublishError, SettleError};
 pub use open::{Local, closest};
+use pending::Pending;
 pub(crate) use presence::Presence;
 pub(crate) use watched::Keeper;
 pub use watched::Watched;
@@ -81,12 +84,17 @@ pub trait PageSource: Send + Sync {
 
 /// An image whose memory is still arriving; see the module's documentation.
 pub struct HostImage {
+    /// The digest of `head`.
     digest: Digest,
+    /// The digest of the ordinary manifest. It differs from `digest` if the head is provisional.
+    image_digest: DigestCell,
     head: Head,
     /// The regions of RAM.
     regions: Vec<Region>,
     /// The hash pages of each region of the head. Those of a stored image's disk are left to the store.
     pages: Vec<Pages>,
+    /// Set if the head is provisional.
+    pending: Option<Pending>,
     backing: Backing,
     /// The pager's writable mappings of the memfds. The lock is held while pages are copied in or evicted. `None` once the
     /// image is fully resident.
@@ -144,10 +152,14 @@ pub struct Published {
 }
 
 impl HostImage {
-    /// Returns the image's content digest, which identifies the image on all nodes.
+    /// Returns the digest by which the image was opened, which may be a provisional one.
     #[must_use]
     pub fn digest(&self) -> Digest {
         self.digest
+    }
+
+    pub(crate) fn image_digest(&self) -> DigestCell {
+        Arc::clone(&self.image_digest)
     }
 
     /// The image's head: its state, its regions, and the digests of its hash pages.
@@ -162,11 +174,6 @@ impl HostImage {
             let missing = pages.iter().enumerate().filter(|(_, page)| page.get().is_none());
             missing.map(move |(page, _)| (region, page, self.head.regions[region].hash_pages[page]))
         })
-    }
-
-    /// Returns the hash pages of all regions, once all have been fetched.
-    pub(crate) fn all_pages(&self) -> Option<Vec<Vec<Arc<HashPage>>>> {
-        self.pages.iter().map(|pages| pages.iter().map(|page| page.get().cloned()).collect()).collect()
     }
 
     /// Returns the stored image, if this host image is read from the store.
@@ -206,15 +213,27 @@ impl HostImage {
         if let Some(hold) = self.hold().filter(|_| head.is_disk()) {
             hold.claim_page(&decoded);
         }
-        self.pages[region][page].get_or_init(|| decoded);
+        let listed = self.pages[region][page].get_or_init(|| decoded);
+        if let Some(pending) = &self.pending {
+            pending.complete_page(region, page, listed);
+        }
         // The store may already have a disk extent that a reader waits for.
         self.notify_waiters();
         Ok(())
     }
 
-    /// The digest that an extent must have, if its hash page has arrived.
+    /// The digest that an extent must have, if its hash page has arrived and it is not pending.
     #[must_use]
     pub fn digest_of(&self, region: usize, extent: ExtentIndex) -> Option<Digest> {
+        let listed = self.listed_entry(region, extent)?;
+        match &self.pending {
+            Some(pending) => pending.digest_of(region, extent, listed),
+            None => Some(listed),
+        }
+    }
+
+    /// Returns an extent's entry in the head's hash pages, which may be a marker.
+    fn listed_entry(&self, region: usize, extent: ExtentIndex) -> Option<Digest> {
         let (page, position) = HashPage::position(extent);
         self.pages.get(region)?.get(page)?.get()?.extents().get(position).copied()
     }

@@ -11,11 +11,12 @@ use types::{Digest, HashPage, Head, LayerIndex, RegionHead};
 
 use super::difference::Difference;
 use super::disk::RemoteDisk;
+use super::pending::Pending;
 use super::{Backing, HostImage, OpenError, PageSource, Pages, Patched, Presence, Region};
 use crate::disk::{Base, Disk};
 use crate::host::Host;
 use crate::image::checked::check_head;
-use crate::image::{Image, ImageRegion, Layer, LoadError};
+use crate::image::{Image, ImageRegion, Layer, LoadError, Nonce};
 use crate::memfd;
 use crate::sys::uffd::Alias;
 
@@ -33,6 +34,8 @@ pub struct Local<'a> {
     pub pages: HashMap<Digest, Arc<HashPage>>,
     /// All RAM of the image, if its changes from `base` have been fetched already.
     pub patched: Option<Patched>,
+    /// Set if the head is provisional.
+    pub nonce: Option<Nonce>,
 }
 
 /// The memory that a new host image shares with resident ones.
@@ -75,7 +78,7 @@ impl HostImage {
     pub fn open_remote(
         host: &Host,
         (digest, head): (Digest, Head),
-        Local { hold, base, pages: known, patched }: Local<'_>,
+        Local { hold, base, pages: known, patched, nonce }: Local<'_>,
         source: Arc<dyn PageSource>,
     ) -> Result<Opened, OpenError> {
         let pages: Vec<Pages> = head.regions.iter().map(|region| known_pages(region, &known)).collect();
@@ -83,7 +86,11 @@ impl HostImage {
             let of_disk = head.regions.iter().zip(&pages).filter(|(region, _)| region.is_disk());
             of_disk.flat_map(|(_, pages)| pages.iter().filter_map(OnceLock::get)).for_each(|page| drop(hold.claim_page(page)));
         }
-        Self::create(host, (digest, head, pages), Backing::Remote(hold), Sharing { base, pages: &known, patched }, source)
+
+        let ram_count = head.regions.iter().take_while(|region| !region.is_disk()).count();
+        let pending = nonce.map(|nonce| Pending::new(nonce.marker(), &pages[..ram_count]));
+        let sharing = Sharing { base, pages: &known, patched };
+        Self::create(host, (digest, head, pages), pending, Backing::Remote(hold), sharing, source)
     }
 
     /// Opens a stored image without reading its RAM. Where its RAM equals that of `ancestor`, which must be fully resident,
@@ -108,12 +115,13 @@ impl HostImage {
         let all = pages.iter().flat_map(|pages| pages.iter().filter_map(OnceLock::get));
         let known = all.map(|page| (page.digest(), Arc::clone(page))).collect();
         let sharing = Sharing { base: ancestor, pages: &known, patched: None };
-        Self::create(host, (stored.digest(), head, pages), Backing::Stored(Arc::clone(stored)), sharing, source)
+        Self::create(host, (stored.digest(), head, pages), None, Backing::Stored(Arc::clone(stored)), sharing, source)
     }
 
     fn create(
         host: &Host,
         (digest, head, pages): (Digest, Head, Vec<Pages>),
+        pending: Option<Pending>,
         backing: Backing,
         sharing: Sharing<'_>,
         source: Arc<dyn PageSource>,
@@ -136,7 +144,8 @@ impl HostImage {
             let file = memfd::create("farfork-host-image", region.size_bytes()).map_err(step("memfd_create"))?;
             aliases.push(Alias::of(&file, region.size_bytes(), factory).map_err(step("mapping the host image"))?);
             let presence = Arc::new(Presence::none(region.map.extent_count()));
-            let layer = Arc::new(Layer::arriving(file, Arc::clone(&presence), Arc::clone(&pages[number])));
+            let digests = pending.as_ref().map_or(&pages[number], |pending| &pending.pages[number]);
+            let layer = Arc::new(Layer::arriving(file, Arc::clone(&presence), Arc::clone(digests)));
             let extents = match differences.next().flatten() {
                 Some((difference, own)) => {
                     let overlay = difference.overlay(own.into_iter());
@@ -152,9 +161,11 @@ impl HostImage {
         }
         let host_image = Arc::new(Self {
             digest,
+            image_digest: Arc::new(if pending.is_some() { OnceLock::new() } else { OnceLock::from(digest) }),
             head,
             regions,
             pages,
+            pending,
             backing,
             aliases: Mutex::new(Some(aliases)),
             children: Mutex::default(),

@@ -75,10 +75,10 @@ impl Image {
         if let Some(manifest) = &*manifest {
             return Ok(Arc::clone(manifest));
         }
-        let made = match self.host_image.as_ref().filter(|host_image| self.digest() == Some(host_image.digest())) {
+        let made = match self.own_host_image() {
             Some(host_image) => match host_image.stored() {
                 Some(stored) => stored.manifest()?,
-                None => Manifest::new(host_image.head().clone(), host_image.all_pages().ok_or(SaveError::Unsettled)?)?,
+                None => host_image.manifest()?,
             },
             None => self.hash()?,
         };
@@ -117,7 +117,8 @@ impl Image {
         (self.read_resident(region, extent, &mut buffer).ok()? != Content::Absent).then_some(buffer)
     }
 
-    /// Reads an extent of RAM or of the disk, from memory or from the store. `region` is a position in the manifest.
+    /// Reads an extent of RAM or of the disk, from memory or from the store. `region` is a position in the manifest. An extent
+    /// that is still being copied from its machine is completed first.
     ///
     /// # Errors
     /// If the extent cannot be read.
@@ -134,6 +135,7 @@ impl Image {
                     Some(stored) if resident == Content::Absent && region < self.regions.len() => {
                         stored.read_extent(region, extent)?
                     }
+                    _ if resident == Content::Absent => return self.read_pending(region, extent, buffer),
                     _ => return Ok(resident),
                 }
             }
@@ -151,14 +153,18 @@ impl Image {
 
     fn hash(&self) -> Result<Manifest, SaveError> {
         self.wait_for_copy().map_err(|error| SaveError::Incomplete(error.to_string()))?;
+        self.build_manifest(None)
+    }
 
+    /// Hashes the image. With a `marker`, lists that for the extents of the top layers, which are not read.
+    pub(super) fn build_manifest(&self, marker: Option<Digest>) -> Result<Manifest, SaveError> {
         let (mut regions, mut pages) = (Vec::new(), Vec::new());
         let mut add = |kind: RegionKind, map: ExtentMap, own: Vec<Arc<HashPage>>| {
             regions.push(RegionHead { kind, map, hash_pages: own.iter().map(|page| page.digest()).collect() });
             pages.push(own);
         };
         for region in &self.regions {
-            add(region.kind, flat(region), pages_of(region)?);
+            add(region.kind, flat(region), marked_pages_of(region, marker)?);
         }
         if let Some(disk) = &self.disk {
             let own = disk.pages()?;
@@ -180,8 +186,12 @@ impl Image {
 
 /// Returns the hash pages of a region of RAM.
 pub(crate) fn pages_of(region: &ImageRegion) -> Result<Vec<Arc<HashPage>>, SaveError> {
+    marked_pages_of(region, None)
+}
+
+fn marked_pages_of(region: &ImageRegion, marker: Option<Digest>) -> Result<Vec<Arc<HashPage>>, SaveError> {
     let unreadable = |source| SaveError::Memory { source };
-    let mut by_layer = vec![Vec::new(); region.layers.len()];
+    let mut by_layer: Vec<Vec<ExtentIndex>> = vec![Vec::new(); region.layers.len()];
     for run in region.map.runs() {
         let Source::Layer(layer) = run.source else { continue };
         let extents = run.extents().map(ExtentIndex).filter(|extent| region.loose.get(*extent).is_none());
@@ -189,6 +199,11 @@ pub(crate) fn pages_of(region: &ImageRegion) -> Result<Vec<Arc<HashPage>>, SaveE
     }
 
     let mut digests = vec![Digest::ZERO_CONTENT; region.map.extent_count() as usize];
+    if let Some(marker) = marker {
+        for extent in by_layer.pop().unwrap_or_default() {
+            digests[extent.0 as usize] = marker;
+        }
+    }
     for (layer, extents) in region.layers.iter().zip(by_layer) {
         if !layer.digests(&extents, &mut digests).map_err(unreadable)? {
             return Err(SaveError::Unsettled);

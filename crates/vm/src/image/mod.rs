@@ -39,6 +39,7 @@ pub mod load;
 pub(crate) mod loose;
 pub mod manifest;
 mod plan;
+mod provisional;
 mod region;
 mod resident;
 pub mod save;
@@ -49,6 +50,7 @@ pub use checked::{LoadError, class_of, volumes_of};
 pub use layer::Layer;
 pub use load::load;
 pub use plan::Policy;
+pub use provisional::{Nonce, Provisional};
 pub use region::ImageRegion;
 pub use resident::resident_bytes;
 pub use save::{SaveError, save};
@@ -76,7 +78,9 @@ pub struct Image {
     predecessor: Option<ImageId>,
     /// The working set of the nearest ancestor that has one.
     inherited_working_set: Vec<WorkingSetRun>,
-    digest: OnceLock<Digest>,
+    digest: DigestCell,
+    /// The manifest by which other nodes have opened the image before it was hashed.
+    provisional: OnceLock<Provisional>,
     /// The extents that children touch first, if they were recorded before the image was hashed.
     working_set: OnceLock<Vec<WorkingSetRun>>,
     wire: OnceLock<Vec<u8>>,
@@ -84,10 +88,15 @@ pub struct Image {
     manifest: Mutex<Option<Arc<Manifest>>>,
     /// The host image that backs this image, if any of its memory is or was fetched from other hosts.
     host_image: Option<Arc<HostImage>>,
+    /// Whether the image was opened from a head, rather than frozen on this node.
+    is_opened: bool,
     /// The assembly of the top layers, if the image was put to use before they were complete.
     assembly: Option<Arc<Assembly>>,
     dependents: Dependents,
 }
+
+/// The digest of an image, once it is known. It may outlive the image.
+pub type DigestCell = Arc<OnceLock<Digest>>;
 
 /// Maximum number of ancestors that an image records.
 const PARENTS_MAX: usize = 64;
@@ -143,11 +152,13 @@ impl Image {
             ancestor_ids: parent.map(Self::ids_for_descendant).unwrap_or_default(),
             predecessor: None,
             inherited_working_set: parent.map(|parent| parent.likely_touches().to_vec()).unwrap_or_default(),
-            digest: OnceLock::new(),
+            digest: Arc::default(),
+            provisional: OnceLock::new(),
             working_set: OnceLock::new(),
             wire: OnceLock::new(),
             manifest: Mutex::default(),
             host_image,
+            is_opened: false,
             assembly: None,
             dependents: Dependents::default(),
         }
@@ -165,7 +176,11 @@ impl Image {
         Self {
             depth: u32::try_from(head.parents.len()).unwrap_or(u32::MAX),
             parents: head.parents.clone(),
-            digest: OnceLock::from(digest),
+            digest: match &host_image {
+                Some(host_image) => host_image.image_digest(),
+                None => Arc::new(OnceLock::from(digest)),
+            },
+            is_opened: true,
             working_set: OnceLock::from(head.working_set.clone()),
             host_image,
             ..Self::new(cpu, state, class, regions, head.identity_page, None)
@@ -237,6 +252,12 @@ impl Image {
         self.host_image.as_ref()
     }
 
+    /// Returns the host image that was opened together with this image. A branch has none of its own.
+    #[must_use]
+    pub fn own_host_image(&self) -> Option<&Arc<HostImage>> {
+        self.host_image.as_ref().filter(|_| self.is_opened)
+    }
+
     /// Returns the backing host image, or `None` if there is none or it has settled (is fully resident).
     #[must_use]
     pub fn unsettled(&self) -> Option<&Arc<HostImage>> {
@@ -297,6 +318,12 @@ impl Image {
     #[must_use]
     pub fn digest(&self) -> Option<Digest> {
         self.digest.get().copied()
+    }
+
+    /// Returns the cell that has the image's digest as soon as the image has been hashed.
+    #[must_use]
+    pub fn digest_cell(&self) -> DigestCell {
+        Arc::clone(&self.digest)
     }
 
     /// The machine class that a shell (a pre-built VM) must have to become a child of this image.

@@ -5,15 +5,16 @@ use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::sync::Arc;
 use std::time::Duration;
 
-use types::{EXTENT_SIZE, PAGE_SIZE, PageIndex, Reason};
-use vm::Pool;
+use types::{Digest, EXTENT_LEN, EXTENT_SIZE, Manifest, PAGE_SIZE, PageIndex, Reason};
 use vm::counters::{COPIED_BYTES, HASHED_BYTES};
 use vm::harness::{class, host, new_id, seed};
-use vm::image::{Image, Policy, resident_bytes};
+use vm::host_image::{Local, PublishError};
+use vm::image::{Image, Nonce, Policy, resident_bytes};
 use vm::jail::{Jail, Mechanism};
 use vm::pool::{ForkOptions, Jailed, Settings};
 use vm::probe::{self, Command};
 use vm::worker::testing::TestCommand;
+use vm::{HostImage, PageSource, Pool, Watched};
 
 use crate::workers::{check, fork, image, settings};
 
@@ -231,6 +232,70 @@ fn children_of_a_large_branch_start_early_and_outlive_their_parent() {
     check(&fork(&pool, &freeze(&child), 1)[0], HEAP_PAGES, 8);
 }
 
+/// Opens a manifest as another node would, with all hash pages and without a pager.
+fn open_remote(pool: &Pool, manifest: &Manifest, nonce: Nonce) -> (Arc<HostImage>, Arc<Image>) {
+    struct NoPager;
+    impl PageSource for NoPager {
+        fn watch(&self, _child: Arc<Watched>) {}
+        fn forget(&self, _child: &Arc<Watched>) {}
+        fn want(&self, _region: usize, _extents: std::ops::Range<u32>) {}
+    }
+
+    let head = manifest.head().clone();
+    let digest = Digest::of(&head.encode().unwrap());
+    let local = Local { nonce: Some(nonce), ..Local::default() };
+    let (host_image, image) = HostImage::open_remote(pool.host(), (digest, head), local, Arc::new(NoPager)).unwrap();
+
+    let missing: Vec<_> = host_image.missing_hash_pages().collect();
+    for (region, page, _) in missing {
+        host_image.add_hash_page(region, page, &manifest.pages(region)[page].encode()).unwrap();
+    }
+    (host_image, image)
+}
+
+#[test]
+fn pending_extents_are_verified_and_give_the_ordinary_digest() {
+    let pool = pool();
+    if !is_supported(pool.host().can_start_early()) {
+        return;
+    }
+    let parent = filled_machine(&pool);
+
+    let held = vm::failpoint::hold("freeze.copy");
+    let image = parent.freeze().unwrap().image;
+    let provisional = image.make_provisional().unwrap().unwrap();
+    let (host_image, opened) = open_remote(&pool, &provisional.manifest, provisional.nonce);
+    assert!(opened.manifest().is_err() && opened.digest().is_none());
+
+    let extent = PageIndex(probe::first_work_page().0 + HEAP_PAGES / 2).extent();
+    let mut bytes = Box::new([0; EXTENT_LEN]);
+    image.read_extent(0, extent, &mut bytes).unwrap();
+    assert!(matches!(host_image.publish(0, extent, &bytes[..]), Err(PublishError::NoDigest { .. })));
+    assert!(matches!(host_image.publish_zeros(0, extent), Err(PublishError::NoDigest { .. })));
+
+    // A source that has sent a digest can neither change it, nor send other bytes.
+    let wrong = vec![7; EXTENT_LEN];
+    host_image.resolve(0, extent, image.hash_extent(0, extent).unwrap());
+    host_image.resolve(0, extent, Digest::of(&wrong));
+    assert!(matches!(host_image.publish(0, extent, &wrong), Err(PublishError::Wrong { .. })));
+    host_image.publish(0, extent, &bytes[..]).unwrap();
+    assert!(!image.is_plain(), "the copy is still in progress");
+
+    drop(held);
+    let manifest = image.manifest().unwrap();
+    for (extent, _) in provisional.manifest.data(0) {
+        host_image.resolve(0, extent, manifest.extent_digest(0, extent));
+    }
+    opened.manifest().unwrap();
+    assert_eq!(opened.digest(), image.digest());
+    assert_ne!(opened.digest(), Some(provisional.digest));
+
+    // A holder of an ordinary image gains nothing by calling it provisional.
+    let (host_image, _opened) = open_remote(&pool, &manifest, provisional.nonce);
+    host_image.resolve(0, extent, Digest::of(&wrong));
+    assert!(matches!(host_image.publish(0, extent, &wrong), Err(PublishError::Wrong { .. })));
+}
+
 #[test]
 fn failed_copy_ends_early_children_and_spares_the_parent() {
     let pool = pool();
@@ -250,5 +315,7 @@ fn failed_copy_ends_early_children_and_spares_the_parent() {
     let refused = pool.fork(&image, &[new_id()], ForkOptions::default()).remove(0).unwrap_err();
     assert!(refused.to_string().contains("not completely copied"), "{refused}");
     assert!(image.manifest().is_err());
+    let extent = PageIndex(probe::first_work_page().0 + HEAP_PAGES / 2).extent();
+    assert!(image.hash_extent(0, extent).is_err(), "the emptied layer must not be served as zeros");
     check(&fork(&pool, &freeze(&parent), 1)[0], HEAP_PAGES, 8);
 }
