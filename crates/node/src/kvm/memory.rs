@@ -7,10 +7,15 @@ use std::time::Duration;
 use types::{ImageId, MachineId};
 use vm::image::Image;
 
-use super::{KvmEngine, Machine};
+use super::{KvmEngine, Machine, Running};
+
+/// Memory from which a machine's freezes should have a copier.
+const LARGE_MACHINE_BYTES: u64 = 32 << 20;
+/// The rest of a stored image is read once its machine has this multiple of it.
+const FILL_FACTOR: u64 = 4;
 
 impl KvmEngine {
-    /// Also lets the machines free layers that they no longer need, which the next measurement shows.
+    /// Also starts the work that large machines need in the background.
     pub(super) fn measure_machines(&self) -> HashMap<MachineId, (u64, Duration)> {
         // After a rollback or an adoption, a worker still has the ID under which it was forked.
         let worker = |(id, machine): (&MachineId, &Machine)| match machine {
@@ -18,12 +23,29 @@ impl KvmEngine {
             Machine::Gone { .. } => None,
         };
         let workers: Vec<_> = self.lock().machines.iter().filter_map(worker).collect();
-        for (_, jailed) in &workers {
-            jailed.release_unused_layers();
-        }
 
-        // Skip machines that cannot be measured: they have just exited.
-        workers.into_iter().filter_map(|(id, jailed)| Some((id, jailed.measure().ok()?))).collect()
+        let mut measured = HashMap::with_capacity(workers.len());
+        for (id, jailed) in workers {
+            // A machine that cannot be measured has just exited.
+            let Ok((bytes, cpu)) = jailed.measure() else { continue };
+            if bytes >= LARGE_MACHINE_BYTES {
+                jailed.release_unused_layers();
+                self.fill_small_base(id, bytes);
+            }
+            measured.insert(id, (bytes, cpu));
+        }
+        measured
+    }
+
+    /// Reads the rest of a machine's stored image, if that is small beside the machine. Until then its freezes copy during the
+    /// pause.
+    fn fill_small_base(&self, id: MachineId, machine_bytes: u64) {
+        let Ok(Running { base, tenant, .. }) = self.running(id) else { return };
+        let Some(host_image) = base.unsettled().filter(|host_image| host_image.stored().is_some()) else { return };
+        let absent_bytes = host_image.data_bytes().saturating_sub(host_image.resident_bytes());
+        if FILL_FACTOR * absent_bytes <= machine_bytes {
+            self.pager.handle().fill((tenant, host_image.digest()));
+        }
     }
 
     pub(super) fn measure_images(&self, ids: &[ImageId]) -> u64 {

@@ -225,24 +225,38 @@ impl Part {
 
     fn seal(&mut self) -> Result<(), AssemblyError> {
         self.take_loose_pages().map_err(step("reading loose pages"))?;
+
+        let extent_count: usize = self.next.own_extents().iter().map(ExactSizeIterator::len).sum();
+        let expected_bytes = extent_count as u64 * EXTENT_SIZE;
+        let stored_bytes = || memfd::stored_bytes(self.layer().memfd()).map_err(step("sealing the image"));
+        if stored_bytes()? != expected_bytes {
+            self.free_other_extents().map_err(step("freeing loose pages"))?;
+        }
         self.next.seal().map_err(step("sealing the image"))?;
 
         // A child that touched a hole would make the layer grow.
-        let extent_count: usize = self.next.own_extents().iter().map(ExactSizeIterator::len).sum();
-        let stored_bytes = memfd::stored_bytes(self.layer().memfd()).map_err(step("sealing the image"))?;
-        if stored_bytes < extent_count as u64 * EXTENT_SIZE {
+        if stored_bytes()? < expected_bytes {
             return Err(step("copying the written pages")(io::Error::other("the machine has not copied all that it reported")));
         }
         Ok(())
     }
 
-    /// Moves the written pages of extents that are not in the new layer out of it.
+    /// Frees what the new layer has outside its extents.
+    fn free_other_extents(&self) -> io::Result<()> {
+        let end = self.next.map.extent_count();
+        let mut from = 0;
+        for own in self.next.own_extents().into_iter().chain(std::iter::once(end..end)) {
+            if from < own.start {
+                memfd::punch(self.layer().memfd(), ExtentIndex(from).byte_offset(), u64::from(own.start - from) * EXTENT_SIZE)?;
+            }
+            from = own.end;
+        }
+        Ok(())
+    }
+
+    /// Copies the written pages of extents that the new layer does not keep.
     fn take_loose_pages(&mut self) -> io::Result<()> {
         let extents: Vec<(ExtentIndex, u16)> = self.loose_extents().collect();
-        if extents.is_empty() {
-            return Ok(());
-        }
-
         let layer = Arc::clone(self.layer());
         let mut content = [0; EXTENT_LEN];
         for (extent, mask) in extents {
@@ -252,10 +266,6 @@ impl Part {
                 COPIED_BYTES.add(bytes.len() as u64);
             }
             self.next.loose.update(extent, mask, &content);
-        }
-
-        for (run, _) in self.next.runs_with_layers().filter(|(_, other)| !Arc::ptr_eq(other, &layer)) {
-            memfd::punch(layer.memfd(), run.bytes().start, run.bytes().end - run.bytes().start)?;
         }
         Ok(())
     }

@@ -13,9 +13,9 @@ use types::{ExtentIndex, MemorySize};
 
 use crate::sys::copier::{EXTENT_COPIED, encode_request};
 
-/// Timeout of a copy, and the time that each GiB of RAM adds to it. A machine's CPU limit also applies to its copier.
+/// Timeout of a copy, and the time that each GiB of RAM adds to it.
 const TIMEOUT: Duration = Duration::from_secs(60);
-const TIMEOUT_PER_GIB: Duration = Duration::from_secs(60);
+const TIMEOUT_PER_GIB: Duration = Duration::from_secs(10);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The connection to a copier, which is not trusted.

@@ -27,6 +27,7 @@ use crate::image::changes::Changes;
 use crate::image::copier_link::CopierLink;
 use crate::image::{Image, Policy};
 use crate::memfd;
+use crate::page_set::PageSet;
 use crate::state::{self, MachineState, StateError};
 use crate::sys::copier::{self, RegionCopy, Sockets, Turn};
 use crate::sys::pagemap::scan_touched;
@@ -226,6 +227,8 @@ impl Machine {
         // Switch the backing to the image even if sealing failed: the memory is remapped, and nothing else writes to the
         // memfds.
         self.backing = Backing::Image(Arc::new(image));
+        // Writes to the shared mapping have left no trace, so pages that were reported as free may be in use again.
+        self.mapped.lock().freed = PageSet::default();
         sealed.map_err(step("sealing the image"))?;
         pause.report.instant = pause.lap();
         Ok(Captured { state, maps, changes: Vec::new(), disk_mark, report: pause.end() })

@@ -71,10 +71,15 @@ impl Machine {
         Ok(private_pages)
     }
 
-    fn pages_to_compare(&self, host: &Host, region: usize, pages: Range<u64>, onto: Onto) -> io::Result<PageSet> {
+    fn pages_to_compare(&mut self, host: &Host, region: usize, pages: Range<u64>, onto: Onto) -> io::Result<PageSet> {
         failpoint!("rebase.scan", |source| source);
         let mut candidates = self.written_pages(host, region, pages.clone())?;
         if onto == Onto::Zeros {
+            // A page that was overwritten with zeros leaves no trace here. If a later piece fails, the last image keeps its content.
+            for written in candidates.ranges() {
+                self.pending[region].insert(written);
+            }
+
             candidates.insert(pages.clone());
             for freed in self.freed_pages(region, pages) {
                 candidates.remove(freed);

@@ -127,7 +127,8 @@ impl Jailed {
         let image_of = |regions| Image::new(cpu, state, base.class(), regions, identity_page, Some(base)).with_disk(disk);
 
         let is_large = self.inner.policy.early_bytes.is_some_and(|bytes| report.copied_extents * EXTENT_SIZE >= bytes);
-        let may_start_early = is_large && may_fork && !was_first_parent;
+        // Children must not wait for a copier that gets little CPU time.
+        let may_start_early = is_large && may_fork && !was_first_parent && !self.is_throttled.load(Ordering::Acquire);
         if let Some(regions) = may_start_early.then(|| assembly.early_regions()).flatten() {
             let image = Arc::new(image_of(regions).with_assembly(Arc::clone(&assembly)));
             rest.assemble_in_background(turn, assembly);

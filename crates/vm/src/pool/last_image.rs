@@ -11,6 +11,7 @@ use types::{EXTENT_SIZE, PAGE_SIZE};
 use super::PoolError;
 use super::worker::{Worker, overhead_bytes};
 use crate::image::{ImageRegion, Layer};
+use crate::memfd;
 
 /// The memory beneath a machine's private pages. Threads that work on it in the background share this with the machine's handle.
 #[derive(Debug)]
@@ -18,6 +19,8 @@ pub(super) struct LastImage {
     pub(super) worker: Arc<Worker>,
     /// Limit on the pages that the guest may write.
     pub(super) limit_bytes: u64,
+    /// Size of the loose pages in the image that the machine was forked from. They become private when the guest only reads them.
+    pub(super) inherited_loose_bytes: u64,
     state: Mutex<State>,
     turns: Mutex<Turns>,
     turns_changed: Condvar,
@@ -27,8 +30,8 @@ pub(super) struct LastImage {
 pub(super) struct State {
     /// The regions of the last image that the machine was rebased onto. `None` if it only has the image of its fork.
     pub(super) regions: Option<Vec<ImageRegion>>,
-    /// Older regions that the worker still maps in part, because a rebase has failed.
-    pub(super) stranded: Vec<ImageRegion>,
+    /// Older layers that the worker may still map, because a rebase has failed.
+    pub(super) stranded: Vec<Arc<Layer>>,
     /// The layers that the worker has written. The kernel charges them to it for as long as they live.
     charged: Vec<Weak<Layer>>,
     /// Bytes that the machine has taken back from its layers since its last rebase.
@@ -49,8 +52,15 @@ struct Turns {
 pub(super) struct Turn(Arc<LastImage>);
 
 impl LastImage {
-    pub(super) fn new(worker: Arc<Worker>, limit_bytes: u64) -> Arc<Self> {
-        Arc::new(Self { worker, limit_bytes, state: Mutex::default(), turns: Mutex::default(), turns_changed: Condvar::new() })
+    pub(super) fn new(worker: Arc<Worker>, limit_bytes: u64, inherited: &[ImageRegion]) -> Arc<Self> {
+        Arc::new(Self {
+            worker,
+            limit_bytes,
+            inherited_loose_bytes: loose_bytes(inherited),
+            state: Mutex::default(),
+            turns: Mutex::default(),
+            turns_changed: Condvar::new(),
+        })
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
@@ -85,7 +95,8 @@ impl LastImage {
     pub(super) fn limit_memory(&self, more_bytes: u64) -> Result<(), PoolError> {
         let state = self.lock();
         let charged_bytes: u64 = state.charged.iter().filter_map(Weak::upgrade).map(|layer| layer.size_bytes()).sum();
-        let bytes = self.limit_bytes + overhead_bytes(self.worker.class) + charged_bytes + state.released_bytes + more_bytes;
+        let guest_bytes = self.limit_bytes + self.inherited_loose_bytes;
+        let bytes = guest_bytes + overhead_bytes(self.worker.class) + charged_bytes + state.released_bytes + more_bytes;
         drop(state);
 
         let Some(group) = &*self.worker.group.lock() else { return Ok(()) };
@@ -96,10 +107,12 @@ impl LastImage {
     /// Returns the memory of the layers and loose pages that nothing but this machine keeps.
     pub(super) fn sole_bytes(&self) -> u64 {
         let state = self.lock();
-        let regions = || state.regions.iter().flatten().chain(&state.stranded);
-        let layers = regions().flat_map(ImageRegion::layers).filter(|layer| is_sole(layer));
+        let regions = || state.regions.iter().flatten();
+        let layers = regions().flat_map(ImageRegion::layers).chain(&state.stranded).filter(|layer| is_sole(layer));
+        // A compromised worker can make a sealed layer grow, by reading its holes. `fstat` does not fail on an open memfd.
+        let layer_bytes = layers.map(|layer| memfd::stored_bytes(layer.memfd()).unwrap_or(0));
         let accounts = regions().filter_map(|region| region.loose().account()).filter(|account| is_sole(account));
-        layers.map(|layer| layer.size_bytes()).chain(accounts.map(|account| account.bytes())).sum()
+        layer_bytes.chain(accounts.map(|account| account.bytes())).sum()
     }
 }
 
@@ -115,8 +128,12 @@ impl State {
     /// Returns the bytes that the machine has written since its fork and that are in its last image.
     pub(super) fn frozen_bytes(&self) -> u64 {
         let regions = self.regions.as_deref().unwrap_or_default();
-        self.charged_bytes_in(regions) + regions.iter().map(ImageRegion::loose_page_count).sum::<u64>() * PAGE_SIZE
+        self.charged_bytes_in(regions) + loose_bytes(regions)
     }
+}
+
+pub(super) fn loose_bytes(regions: &[ImageRegion]) -> u64 {
+    regions.iter().map(ImageRegion::loose_page_count).sum::<u64>() * PAGE_SIZE
 }
 
 /// Whether this is the only reference.

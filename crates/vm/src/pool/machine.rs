@@ -34,6 +34,8 @@ pub struct Jailed {
     pub(super) last: Arc<LastImage>,
     /// Whether [`Jailed::set_running`] has paused the machine.
     pub(super) is_stopped: AtomicBool,
+    /// Whether the worker, and so its copier, has a limit on CPU time.
+    pub(super) is_throttled: AtomicBool,
     /// The last result of [`Jailed::measure`].
     pub(super) measured: Mutex<Option<(u64, Duration)>>,
 }
@@ -83,13 +85,18 @@ impl Jailed {
     }
 
     fn new(id: MachineId, inner: &Arc<Inner>, worker: Arc<Worker>, backing: Backing, limit_bytes: u64) -> Self {
+        let inherited = match &backing {
+            Backing::Own(_) => &[],
+            Backing::Image { image, .. } => image.regions(),
+        };
         Self {
             id,
             inner: Arc::clone(inner),
-            last: LastImage::new(Arc::clone(&worker), limit_bytes),
+            last: LastImage::new(Arc::clone(&worker), limit_bytes, inherited),
             worker,
             backing: Mutex::new(backing),
             is_stopped: AtomicBool::new(false),
+            is_throttled: AtomicBool::new(false),
             measured: Mutex::default(),
         }
     }

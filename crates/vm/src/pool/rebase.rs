@@ -6,15 +6,16 @@
 
 use std::fs::File;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use types::{EXTENT_SIZE, PAGE_SIZE, Reason, Source};
 
 use super::PoolError;
-use super::last_image::{Turn, is_sole};
+use super::last_image::{Turn, is_sole, loose_bytes};
 use super::machine::Jailed;
 use crate::ended::Ended;
-use crate::image::ImageRegion;
+use crate::image::{ImageRegion, Layer};
 use crate::machine::rebase::Onto;
 use crate::worker::protocol::ToWorker;
 
@@ -34,8 +35,9 @@ const RELEASE_SLACK_FACTOR: u64 = 4;
 pub(super) fn adopt(turn: &Turn, previous: Vec<ImageRegion>, regions: &[ImageRegion]) {
     // A machine that has written more than its limit keeps its private pages. Otherwise each freeze would renew its allowance.
     let is_limited = turn.limit_bytes < turn.worker.class.memory().bytes();
-    let loose_bytes = || regions.iter().map(ImageRegion::loose_page_count).sum::<u64>() * PAGE_SIZE;
-    if is_limited && turn.lock().charged_bytes_in(regions) + loose_bytes() > turn.limit_bytes {
+    let written_bytes =
+        || turn.lock().charged_bytes_in(regions) + loose_bytes(regions).saturating_sub(turn.inherited_loose_bytes);
+    if is_limited && written_bytes() > turn.limit_bytes {
         return;
     }
     if turn.worker.mail().was_killed || turn.worker.send(&ToWorker::Confirm, &[]).is_err() {
@@ -54,7 +56,8 @@ pub(super) fn adopt(turn: &Turn, previous: Vec<ImageRegion>, regions: &[ImageReg
         }
         Err(error) => {
             tracing::debug!(%error, "cannot rebase a machine; its next freeze will copy more");
-            state.stranded.extend(previous.iter().cloned());
+            let is_kept = |old: &Arc<Layer>| regions.iter().flat_map(ImageRegion::layers).any(|new| Arc::ptr_eq(old, new));
+            state.stranded.extend(previous.iter().flat_map(ImageRegion::layers).filter(|old| !is_kept(old)).cloned());
         }
     }
 

@@ -3,6 +3,7 @@
 use std::num::NonZeroU64;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use procfs::ProcResult;
@@ -148,6 +149,7 @@ impl Jailed {
                 let remedy = "omit the CPU limit, or give the node control groups (farfork doctor shows how)";
                 return Err(PoolError::Failed(Failure::of(&"a CPU limit needs control groups, and the node has none", remedy)));
             };
+            self.is_throttled.store(true, Ordering::Release);
             let limited = groups.separate_cpu(group, self.worker.number, pid).and_then(|()| group.limit_cpu(millis));
             limited.map_err(|error| PoolError::Failed(Failure::of(&error, error.remedy())))?;
         }

@@ -102,6 +102,8 @@ pub(super) struct Control {
     is_awaited: bool,
     first_exit_timeout: Duration,
     has_reported_end: bool,
+    /// Whether the machine was killed, and the worker lives on only for its copier.
+    is_halted: bool,
     /// For each vCPU, the probe command that it is executing, if any.
     pending: Vec<Option<Pending>>,
     /// The last file that the node has sent to be mapped. It stays open, so that nothing else gets its number.
@@ -121,6 +123,7 @@ impl Control {
             is_awaited: false,
             first_exit_timeout: FIRST_EXIT_TIMEOUT,
             has_reported_end: false,
+            is_halted: false,
             pending,
             mappable: Mappable::Stdout,
         }
@@ -260,8 +263,12 @@ impl Control {
             ToWorker::CountUnused { region, extents } => {
                 self.send(&FromWorker::Pages(self.count_unused(region.into(), &extents)))
             }
-            // If pausing fails, the machine stops.
-            ToWorker::Halt => self.machine.pause().unwrap_or_default(),
+            ToWorker::Halt => {
+                self.is_halted = true;
+                // If pausing fails, the machine stops.
+                self.machine.pause().unwrap_or_default();
+            }
+            ToWorker::Resume if self.is_halted => self.send(&FromWorker::Done),
             ToWorker::LetGo => {
                 drop(self.shared.watch.lock().take());
                 self.send(&FromWorker::HasLetGo);

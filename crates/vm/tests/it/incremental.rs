@@ -212,6 +212,41 @@ fn freezes_do_not_renew_the_memory_limit() {
 }
 
 #[test]
+fn reading_loose_pages_does_not_count_towards_the_memory_limit() {
+    let policy = Policy { slack_bytes: MIB, ..Policy::default() };
+    let pool = Pool::open(host(), Settings { policy, ..settings() }).unwrap();
+    if !pool.has_groups() || !is_supported(pool.host().can_track_writes()) {
+        return;
+    }
+    let first = probe::first_work_page();
+    let count = 240 * 256;
+    let parent = fork(&pool, &image(&pool, class(256, 1), count), 1).remove(0);
+    parent.call(0, Command::TouchWrite { first, count, stride: 5, shuffle: false, value: 1 }).unwrap();
+    let branch = freeze(&parent);
+    assert!(branch.regions()[0].loose_page_count() > 40 * 256);
+
+    let limited = ForkOptions { limit_bytes: Some(MIB), ..ForkOptions::default() };
+    let child = pool.fork(&branch, &[new_id()], limited).remove(0).unwrap().0;
+    child.call(0, Command::TouchRead { first, count, stride: 16, shuffle: None }).unwrap();
+}
+
+#[test]
+fn pages_that_a_booted_machine_has_freed_and_reused_are_kept() {
+    let pool = pool_in(Jail::without([Mechanism::Seccomp]));
+    let parent = pool.boot_probe(class(16, 1), new_id()).unwrap();
+    let first = probe::first_work_page().0;
+    let free = |pages| assert_eq!(parent.request_for_test(TestCommand::Free(pages), &[]).unwrap(), 0);
+    free(first..first + 512);
+    fill(&parent, 0, 512, 8);
+    freeze(&parent);
+
+    fill(&parent, 512, 1024, 9);
+    freeze(&parent);
+    free(first + 512..first + 1536);
+    check(&fork(&pool, &freeze(&parent), 1)[0], 512, 8);
+}
+
+#[test]
 fn children_of_a_large_branch_start_early_and_outlive_their_parent() {
     let pool = pool();
     if !is_supported(pool.host().can_start_early()) {

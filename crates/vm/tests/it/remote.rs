@@ -373,7 +373,7 @@ fn scattered_changes_are_verified_and_applied_to_their_base() {
     }
 
     let pager = Pager::of(&branch);
-    let local = Local { hold: None, base: Some(&base), pages: known, patched: Some(delta.finish().unwrap()) };
+    let local = Local { base: Some(&base), pages: known, patched: Some(delta.finish().unwrap()), ..Local::default() };
     let opened = (branch.digest().unwrap(), manifest.head().clone());
     let (host_image, image) = HostImage::open_remote(pool.host(), opened, local, Arc::clone(&pager.inner) as _).unwrap();
     assert_eq!(host_image.data_bytes(), 0, "nothing is left to fetch");
