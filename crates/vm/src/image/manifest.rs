@@ -130,13 +130,14 @@ impl Image {
             },
             None => {
                 let resident = self.read_resident(region, extent, buffer).map_err(|source| SaveError::Memory { source })?;
+                // The store has an ancestor's version of a pending extent, so it is asked last.
+                let content = if resident == Content::Absent { self.read_pending(region, extent, buffer)? } else { resident };
                 match self.host_image.as_ref().and_then(|host_image| host_image.stored()) {
-                    // Only the host image's own layers can have absent extents.
-                    Some(stored) if resident == Content::Absent && region < self.regions.len() => {
+                    // Any other absent extent is in the host image's own layer.
+                    Some(stored) if content == Content::Absent && region < self.regions.len() => {
                         stored.read_extent(region, extent)?
                     }
-                    _ if resident == Content::Absent => return self.read_pending(region, extent, buffer),
-                    _ => return Ok(resident),
+                    _ => return Ok(content),
                 }
             }
         };

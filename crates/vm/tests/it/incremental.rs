@@ -5,7 +5,7 @@ use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::sync::Arc;
 use std::time::Duration;
 
-use types::{Digest, EXTENT_LEN, EXTENT_SIZE, Manifest, PAGE_SIZE, PageIndex, Reason};
+use types::{Digest, EXTENT_LEN, EXTENT_SIZE, ExtentIndex, Manifest, PAGE_SIZE, PageIndex, Reason};
 use vm::counters::{COPIED_BYTES, HASHED_BYTES};
 use vm::harness::{class, host, new_id, seed};
 use vm::host_image::{Local, PublishError};
@@ -16,6 +16,7 @@ use vm::probe::{self, Command};
 use vm::worker::testing::TestCommand;
 use vm::{HostImage, PageSource, Pool, Watched};
 
+use crate::save::TestStore;
 use crate::workers::{check, fork, image, settings};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -267,15 +268,16 @@ fn children_of_a_large_branch_start_early_and_outlive_their_parent() {
     check(&fork(&pool, &freeze(&child), 1)[0], HEAP_PAGES, 8);
 }
 
+struct NoPager;
+
+impl PageSource for NoPager {
+    fn watch(&self, _child: Arc<Watched>) {}
+    fn forget(&self, _child: &Arc<Watched>) {}
+    fn want(&self, _region: usize, _extents: std::ops::Range<u32>) {}
+}
+
 /// Opens a manifest as another node would, with all hash pages and without a pager.
 fn open_remote(pool: &Pool, manifest: &Manifest, nonce: Nonce) -> (Arc<HostImage>, Arc<Image>) {
-    struct NoPager;
-    impl PageSource for NoPager {
-        fn watch(&self, _child: Arc<Watched>) {}
-        fn forget(&self, _child: &Arc<Watched>) {}
-        fn want(&self, _region: usize, _extents: std::ops::Range<u32>) {}
-    }
-
     let head = manifest.head().clone();
     let digest = Digest::of(&head.encode().unwrap());
     let local = Local { nonce: Some(nonce), ..Local::default() };
@@ -329,6 +331,33 @@ fn pending_extents_are_verified_and_give_the_ordinary_digest() {
     let (host_image, _opened) = open_remote(&pool, &manifest, provisional.nonce);
     host_image.resolve(0, extent, Digest::of(&wrong));
     assert!(matches!(host_image.publish(0, extent, &wrong), Err(PublishError::Wrong { .. })));
+}
+
+#[test]
+fn pending_extents_are_not_read_from_a_stored_template() {
+    let pool = pool();
+    if !is_supported(pool.host().can_start_early()) {
+        return;
+    }
+
+    let store = TestStore::new();
+    let stored = store.save(&image(&pool, class(64, 1), 10));
+    let (host_image, template) = HostImage::open_stored(pool.host(), &stored, None, Arc::new(NoPager)).unwrap();
+    for extent in host_image.data_extents(0).flatten() {
+        host_image.load(0, ExtentIndex(extent)).unwrap();
+    }
+    host_image.settle().unwrap();
+
+    let parent = fork(&pool, &template, 1).remove(0);
+    fill(&parent, 0, HEAP_PAGES, 8);
+    let held = vm::failpoint::hold("freeze.copy");
+    let image = parent.freeze().unwrap().image;
+    let extent = PageIndex(probe::first_work_page().0 + HEAP_PAGES / 2).extent();
+    let early_digest = image.hash_extent(0, extent).unwrap();
+    assert!(!image.is_plain(), "the copy is still in progress");
+
+    drop(held);
+    assert_eq!(early_digest, image.manifest().unwrap().extent_digest(0, extent));
 }
 
 #[test]
