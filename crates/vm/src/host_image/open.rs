@@ -196,13 +196,11 @@ fn known_pages(region: &RegionHead, known: &HashMap<Digest, Arc<HashPage>>) -> P
     region.hash_pages.iter().enumerate().map(slot).collect()
 }
 
-/// Returns for each region its difference from `base`, and the extents that it needs beside the base's memory. The entry is `None`
-/// if sharing is not worthwhile.
-fn own_extents(
-    base: &Image,
-    head: &Head,
-    pages: &HashMap<Digest, Arc<HashPage>>,
-) -> Option<Vec<Option<(Difference, BTreeSet<u32>)>>> {
+/// A region's difference from a base, and the extents that it needs beside the base's memory.
+type SharedRegion = (Difference, BTreeSet<u32>);
+
+/// Compares each region with `base`. An entry is `None` if sharing is not worthwhile.
+fn own_extents(base: &Image, head: &Head, pages: &HashMap<Digest, Arc<HashPage>>) -> Option<Vec<Option<SharedRegion>>> {
     let is_ancestor = base.digest().is_some_and(|digest| head.parents.contains(&digest));
     let of_region = |(difference, region): (Difference, &RegionHead)| {
         let mut own: BTreeSet<u32> = difference.changed.keys().copied().collect();
