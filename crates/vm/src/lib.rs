@@ -52,6 +52,9 @@ macro_rules! planted {
     };
 }
 
+/// Number of pages at the start of RAM that planted bugs spare, since the probe guest itself is there.
+const SPARED_PAGES: u64 = 256;
+
 #[cfg(feature = "bare")]
 pub mod bare;
 pub mod class;

@@ -32,7 +32,7 @@ impl Machine {
         // Record the pages before their other traces are removed.
         self.pending[region] = written.clone();
         if planted!(FailedFreezeForgetsPages) {
-            self.pending[region].remove(crate::probe::first_work_page().0..all.end);
+            self.pending[region].remove(crate::SPARED_PAGES..all.end);
         }
         self.mapped.lock().forget(self.guest_pages(region, &all));
         if is_tracked {

@@ -100,7 +100,7 @@ impl Machine {
                 file.read_exact_at(&mut in_file[..len], first * PAGE_SIZE)?;
 
                 for (page, (own, other)) in (first..).zip(in_memory[..len].chunks(PAGE_LEN).zip(in_file.chunks(PAGE_LEN))) {
-                    let is_dropped = planted!(RebaseDropsWrites) && page >= crate::probe::first_work_page().0;
+                    let is_dropped = planted!(RebaseDropsWrites) && page >= crate::SPARED_PAGES;
                     if own != other && !is_dropped {
                         saved.pages.push(page);
                         saved.bytes.extend_from_slice(own);

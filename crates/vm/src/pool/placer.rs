@@ -119,7 +119,7 @@ impl Placer {
         let region = usize::from(region);
         let lazy = self.tracker.lock_lazy();
         let is_lazy = lazy[region].extent_mask(extent) != 0;
-        let is_skipped = planted!(LoosePagesAreNotPlaced) && extent >= crate::probe::first_work_page().extent();
+        let is_skipped = planted!(LoosePagesAreNotPlaced) && extent >= types::PageIndex(crate::SPARED_PAGES).extent();
         let loose = self.image.regions()[region].loose().get(extent).filter(|_| is_lazy && !is_skipped);
         let placed = self.place(region, extent, loose);
         drop(lazy);

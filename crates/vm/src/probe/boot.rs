@@ -28,6 +28,7 @@ const IO_BITMAP_SIZE: u64 = 0x2000;
 const CODE: u64 = 0xA000;
 const PAGE_DIRECTORIES: u64 = 0x1_0000;
 const WORK: u64 = 0x10_0000;
+const _: () = assert!(WORK == crate::SPARED_PAGES * PAGE_SIZE);
 
 /// Segment selectors, with the same values as in Linux. On PVM hosts, guest ring 3 runs with the host's user segments, so the
 /// values must match.
