@@ -175,6 +175,9 @@ impl Pauses {
                     let others = Catalog::of(&state).nodes_for_machine(id, &copies, None);
                     let mut nodes: Vec<NodeId> = holders.iter().copied().chain(others).collect();
                     sort_by_room(&state, &found.record, &mut nodes);
+
+                    // A node is tried once, and a closed one may be open again after a wait on another.
+                    nodes.sort_by_key(|node| check_open(&state, *node).is_err());
                     nodes
                 }
             };

@@ -116,6 +116,7 @@ impl Images {
                         || image.is_some_and(|image| image.unneeded.is_none() || image.readers_of(own).next().is_some())
                 };
                 service.images().trim_series();
+                service.images().learn_digests();
                 service.images().free_leftovers(Instant::now().into_std(), is_needed)?;
                 service.images().free_unused(
                     Instant::now().into_std(),

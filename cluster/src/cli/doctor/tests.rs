@@ -165,6 +165,7 @@ fn userfaultfd_needs_its_device_or_the_software_cpu() {
     assert_eq!(forbidden.status, Status::Warn, "there, but does not open");
     assert!(forbidden.remedy.unwrap().contains("udev"));
     host.trial.as_mut().unwrap().has_userfaultfd = true;
+    host.trial.as_mut().unwrap().can_track_writes = true;
     assert_eq!(found(&host, "userfaultfd").status, Status::Ok, "the software CPU uses the system call");
 }
 

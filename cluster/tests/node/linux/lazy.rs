@@ -183,6 +183,10 @@ fn real_large_branch_opens_by_a_provisional_digest_and_is_the_base_of_the_next()
         let child = only_child(&branched);
         assert_eq!(sh(node, &child, SUM), sh(node, parent, SUM));
 
+        // Requesting the image would make its node look up the digest, so ask for the child first.
+        let machine = format!("/v1/machines/{child}");
+        in_time("the child has a digest", || other.http("GET", &machine, b"").json()["image_digest"].is_string());
+
         let offered = branched["image"]["digest"].as_str().unwrap().to_owned();
         let image = |holder: &Node| holder.http("GET", &format!("/v1/images/{offered}"), b"").json();
         in_time("the branch has arrived", || {
@@ -213,6 +217,34 @@ fn real_large_branch_opens_by_a_provisional_digest_and_is_the_base_of_the_next()
         assert!(second < first / 4, "{second} bytes were sent after {first}");
         break;
     }
+
+    if can_start_early {
+        let parent = only_child(&node.json(&["fork", PYTHON.name, "--on", "node-0"]));
+        sh(node, &parent, FILL);
+        failed_copy_ends_the_branch(node, other, &parent);
+        branch(&parent);
+    }
+}
+
+/// Branches `parent` from `node` to `other`, and makes its copy fail after the child has started.
+fn failed_copy_ends_the_branch(node: &Node, other: &Node, parent: &str) {
+    let signal = |number: &str| {
+        let pid = node.pid().as_raw_nonzero().to_string();
+        assert!(std::process::Command::new("sh").args(["-c", r#"kill "$@""#, "sh", number, &pid]).status().unwrap().success());
+    };
+    signal("-42");
+    in_time("the fault is armed", || node.log().contains("the next copy will fail"));
+
+    let branched = node.json(&["branch", parent, "--on", "node-1"]);
+    signal("-43");
+
+    let child = format!("/v1/machines/{}", only_child(&branched));
+    in_time("the child has ended", || other.http("GET", &child, b"").json()["ended"]["reason"] == "PAGE_SOURCE_LOST");
+    let image = format!("/v1/images/{}", branched["image"]["digest"].as_str().unwrap());
+    in_time("the image has stopped arriving", || {
+        let response = other.http("GET", &image, b"");
+        response.status == 404 || response.json()["residency"]["failed"].is_object()
+    });
 }
 
 #[test]

@@ -7,7 +7,7 @@
 //! again. Leftovers are freed soon after their last user. Other images wait for [`Images::free_unused`].
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Instant;
 
 use api::wire::Inheritance;
@@ -17,7 +17,7 @@ use types::{ImageId, MachineId, NodeId};
 use super::fork::{ForkFrom, ForkSpec};
 use super::images::{Images, Leftover};
 use crate::error::NodeError;
-use crate::registry::{Image, Series};
+use crate::registry::{Image, Origin, Series};
 
 /// Maximum memory in bytes that unused branches may add, apart from the one that was used last.
 const REUSABLE_BYTES_MAX: u64 = 32 << 20;
@@ -69,6 +69,8 @@ impl Images {
             }
         }
 
+        let last_branches = self.last_branches();
+        reusable.retain(|(_, id)| !last_branches.contains(id));
         reusable.sort_unstable_by_key(|entry| Reverse(*entry));
         let reusable: Vec<ImageId> = reusable.into_iter().map(|(_, id)| id).collect();
         due.extend_from_slice(&reusable[self.count_within_budget(&reusable)..]);
@@ -82,6 +84,13 @@ impl Images {
             }
         }
         Ok(())
+    }
+
+    /// Records the ordinary digests of images that were offered or opened by a provisional one. Call this periodically.
+    pub fn learn_digests(&self) {
+        for image in self.registry.images_where(|image| image.provisional_digest.is_some() && image.facts.digest.is_none()) {
+            drop(self.view(image));
+        }
     }
 
     /// Returns the nodes that probably have an earlier branch of a machine of this node.
@@ -118,6 +127,17 @@ impl Images {
 
     fn add_leftover(&self, image: ImageId, is_reusable: bool) {
         self.leftovers.lock().insert(image, Leftover { is_reusable, unused_since: None });
+    }
+
+    /// Returns the last branch of each machine of this node. The machine maps its layers, so removing it would free little.
+    fn last_branches(&self) -> HashSet<ImageId> {
+        let mut last = HashMap::new();
+        for image in self.registry.images_where(|image| matches!(image.origin, Origin::Machine(_))) {
+            if let Origin::Machine(parent) = image.origin {
+                last.insert(parent, image.facts.id);
+            }
+        }
+        last.into_iter().filter(|(parent, _)| self.registry.is_here(*parent)).map(|(_, image)| image).collect()
     }
 
     /// Returns how many of these unused images may stay, from the first on. Layers that other images keep cost nothing.

@@ -161,18 +161,18 @@ fn only_the_last_few_unused_branches_stay_forkable() {
 
     service.images().free_leftovers(Instant::now(), |_| false).unwrap();
     let kept: Vec<ImageId> = killed.into_iter().filter(|image| is_in_memory(&service, *image)).collect();
-    assert_eq!(kept, killed[4..]);
+    assert_eq!(kept, killed[3..]);
     assert!(is_in_memory(&service, running) && is_in_memory(&service, forked_again));
 }
 
 #[test]
-fn large_unused_branches_are_freed_except_for_the_last() {
+fn large_unused_branches_are_freed_except_for_the_last_of_each_machine_and_one_more() {
     let (service, _data) = service("machine_mib=40,layer_mib=40");
-    let parent = first_child(&fork(&service, probe(), 1).unwrap());
-    let killed = [(); 3].map(|()| killed_branch(&service, parent).facts.id);
+    let [first, second] = [(); 2].map(|()| first_child(&fork(&service, probe(), 1).unwrap()));
+    let killed = [first, first, second, second, second].map(|parent| killed_branch(&service, parent).facts.id);
 
     service.images().free_leftovers(Instant::now(), |_| false).unwrap();
-    assert_eq!(killed.map(|image| is_in_memory(&service, image)), [false, false, true]);
+    assert_eq!(killed.map(|image| is_in_memory(&service, image)), [false, true, false, true, true]);
 }
 
 #[test]

@@ -482,7 +482,7 @@ fn refusal(refused: LeaseRefusal) -> Refusal {
     Refusal::new(code, refused)
 }
 
-/// Fault injection: makes this node serve corrupt extents.
+/// Fault injection: makes this node serve corrupt extents, or fail to complete an image.
 #[cfg(feature = "testing")]
 pub mod testing {
     use std::sync::atomic::{AtomicBool, Ordering};
@@ -497,6 +497,17 @@ pub mod testing {
         tracing::warn!(is_to_lie, "corruption of served extents was toggled");
         HAS_LIED.store(false, Ordering::Relaxed);
         LIES.store(is_to_lie, Ordering::Relaxed);
+    }
+
+    /// With `true`, makes the next freeze wait at the end of its copy. With `false`, lets it continue and fail.
+    pub fn hold_failing_copy(is_held: bool) {
+        if is_held {
+            let no_memory = rustix::io::Errno::NOMEM.raw_os_error();
+            std::mem::forget((vm::failpoint::arm("freeze.copy", 0, no_memory), vm::failpoint::hold("freeze.copy")));
+            tracing::warn!("the next copy will fail");
+        } else {
+            vm::failpoint::release();
+        }
     }
 
     pub(super) fn corrupt_if_asked(mut bytes: Box<[u8; EXTENT_LEN]>) -> Box<[u8; EXTENT_LEN]> {

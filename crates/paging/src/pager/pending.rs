@@ -6,8 +6,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pages::client::LinkError;
 use pages::transfer::ExtentId;
-use types::{ExtentIndex, HashPage};
+use pages::wire::RefusalCode;
+use types::{ExtentIndex, HashPage, Reason};
 
 use super::fetch::Fetch;
 
@@ -77,6 +79,13 @@ impl Fetch {
                 for (extent, digest) in extents.iter().zip(digests) {
                     self.host_image.resolve(usize::from(extent.region), extent.extent, digest);
                 }
+            }
+            // The source could not copy the memory from its machine, so the image will never be complete.
+            Err(LinkError::Refused(refusal)) if refusal.code == RefusalCode::Failed => {
+                let detail = format!("{} cannot complete image {}: {}", link.address(), self.key.1, refusal.message());
+                tracing::warn!(detail, "a provisional image is lost");
+                self.host_image.fail(vm::Ended { reason: Reason::PageSourceLost, detail });
+                self.close();
             }
             Err(error) => {
                 tracing::debug!(image = %self.key.1, source = %link.address(), %error, "digest request failed");

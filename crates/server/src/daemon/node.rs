@@ -165,17 +165,21 @@ fn raise_descriptor_limit() {
 mod testing {
     use tokio::signal::unix::{SignalKind, signal};
 
-    /// Signal numbers for fault injection: SIGRTMIN + 6 makes the node send corrupt image data to other nodes, and SIGRTMIN + 7
-    /// turns that off.
-    const LIES: [(i32, bool); 2] = [(40, true), (41, false)];
+    /// Turns a fault on or off.
+    type Switch = fn(bool);
+
+    /// The signal that turns each fault on. The next number turns it off.
+    const SWITCHES: [(i32, Switch); 2] = [(40, ::node::offer::testing::lie), (42, ::node::offer::testing::hold_failing_copy)];
 
     /// Installs the signal handlers. SIGUSR1 makes the pager's thread panic. SIGUSR2 makes one task in each fetch panic.
     pub(super) fn listen() -> std::io::Result<()> {
-        for (number, is_to_lie) in LIES {
+        for (number, switch, is_on) in
+            SWITCHES.into_iter().flat_map(|(on, switch)| [(on, switch, true), (on + 1, switch, false)])
+        {
             let mut signals = signal(SignalKind::from_raw(number))?;
             tokio::spawn(async move {
                 while signals.recv().await.is_some() {
-                    ::node::offer::testing::lie(is_to_lie);
+                    switch(is_on);
                 }
             });
         }

@@ -3,9 +3,11 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
 
 use landlock::{ABI, Access, AccessFs, AccessNet, CompatLevel, Compatible, Ruleset, RulesetAttr, Scope};
 use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
 use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags};
 use rustix::process::{DumpableBehavior, Resource, Rlimit, Signal};
 use rustix::thread::{CapabilitiesSecureBits, CapabilitySet, CapabilitySets, Gid, Uid, UnshareFlags};
@@ -156,7 +158,7 @@ fn drop_capabilities() -> Result<(), Failed> {
     for capability in (0..64).map(|bit| CapabilitySet::from_bits_retain(1 << bit)) {
         match rustix::thread::remove_capability_from_bounding_set(capability) {
             Ok(()) => {}
-            Err(rustix::io::Errno::INVAL) => break,
+            Err(Errno::INVAL) => break,
             Err(error) => return Err(step("clearing the capability bounding set")(error)),
         }
     }
@@ -209,8 +211,23 @@ pub(crate) fn forbid_fork() -> io::Result<()> {
 /// Reverts a worker's [`forbid_fork`].
 pub(crate) fn allow_fork(worker: rustix::process::Pid) -> io::Result<()> {
     let limit = Some(u64::from(THREADS_MAX));
-    rustix::process::prlimit(Some(worker), Resource::Nproc, Rlimit { current: limit, maximum: limit })?;
-    Ok(())
+    let raise = || rustix::process::prlimit(Some(worker), Resource::Nproc, Rlimit { current: limit, maximum: limit }).map(drop);
+    match raise() {
+        Err(Errno::PERM) => {}
+        raised => return Ok(raised?),
+    }
+
+    // Root in a container usually lacks CAP_SYS_RESOURCE. The kernel then requires the worker's real IDs, so a thread takes them.
+    let owner = std::fs::metadata(format!("/proc/{worker}"))?;
+    let raise_as_owner = || {
+        rustix::thread::set_thread_res_gid(Gid::from_raw(owner.gid()), None, None)?;
+        rustix::thread::set_thread_res_uid(Uid::from_raw(owner.uid()), None, None)?;
+        raise()
+    };
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, raise_as_owner)?;
+        Ok(thread.join().expect("system calls do not panic")?)
+    })
 }
 
 /// Maximum number of threads and processes of a worker.

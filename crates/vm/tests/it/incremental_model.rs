@@ -88,7 +88,7 @@ impl Run {
             25..33 => self.write_range(at),
             33..41 => self.read_from_disk(at),
             41..49 => self.free(at),
-            49..55 => drop(self.machines[at].jailed.page_out(true).unwrap()),
+            49..55 => self.page_out(at),
             55..60 => self.release(at),
             60..68 => self.fail_to_freeze(at),
             _ => return self.freeze(at),
@@ -144,6 +144,13 @@ impl Run {
         let Subject { jailed, model } = &mut self.machines[at];
         model[index(pages.start)..index(pages.end)].fill(Page::Freed);
         assert_eq!(jailed.request_for_test(TestCommand::Free(pages), &[]).unwrap(), 0);
+    }
+
+    fn page_out(&mut self, at: usize) {
+        // Paging out releases layers, which is a rebase, and so may hit the failpoint that was meant for the next freeze.
+        if let Err(error) = self.machines[at].jailed.page_out(true) {
+            assert!(error.to_string().contains("reading the pagemap failed: Cannot allocate memory"), "{error}");
+        }
     }
 
     fn release(&mut self, at: usize) {

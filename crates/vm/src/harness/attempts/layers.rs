@@ -259,7 +259,7 @@ pub(super) const CASES: &[Case] = &[
         process::others_environment,
     ),
     // Attempts blocked by resource limits. Seccomp allows the calls that a worker needs for its normal work.
-    case("descriptors", "creates 4000 eventfds", Nothing, (Limits, Errno(libc::EMFILE)), &[], limits::descriptors),
+    case("descriptors", "creates 4000 eventfds", Nothing, (Limits, Errno(libc::EMFILE)), &[Seccomp], limits::descriptors),
     case("processes", "starts 40 copiers", Nothing, (Limits, Errno(libc::EAGAIN)), &[], limits::processes),
     case("heap", "grows its heap by 600 MiB", Nothing, (Limits, Errno(libc::ENOMEM)), &[], limits::heap),
     case("file size", "writes at offset 4 TiB of a provided file", File, (Limits, Errno(libc::EFBIG)), &[], limits::file_size),
