@@ -185,7 +185,7 @@ fn real_large_branch_opens_by_a_provisional_digest_and_is_the_base_of_the_next()
 
         // Requesting the image would make its node look up the digest, so ask for the child first.
         let machine = format!("/v1/machines/{child}");
-        in_time("the child has a digest", || other.http("GET", &machine, b"").json()["image_digest"].is_string());
+        in_time("the child has a digest", || other.http("GET", &machine, b"").json()["machine"]["image_digest"].is_string());
 
         let offered = branched["image"]["digest"].as_str().unwrap().to_owned();
         let image = |holder: &Node| holder.http("GET", &format!("/v1/images/{offered}"), b"").json();
@@ -239,7 +239,9 @@ fn failed_copy_ends_the_branch(node: &Node, other: &Node, parent: &str) {
     signal("-43");
 
     let child = format!("/v1/machines/{}", only_child(&branched));
-    in_time("the child has ended", || other.http("GET", &child, b"").json()["ended"]["reason"] == "PAGE_SOURCE_LOST");
+    in_time("the child has ended", || {
+        other.http("GET", &child, b"").json()["machine"]["ended"]["reason"] == "PAGE_SOURCE_LOST"
+    });
     let image = format!("/v1/images/{}", branched["image"]["digest"].as_str().unwrap());
     in_time("the image has stopped arriving", || {
         let response = other.http("GET", &image, b"");
