@@ -66,7 +66,12 @@ pub(super) const CONTROL: &[Case] = &[
         ReadyUserfaultfd,
         memory::userfaultfd_fill,
     ),
-    control("UFFDIO_UNREGISTER", "changes which accesses a userfaultfd tracks", ReadyUserfaultfd, memory::userfaultfd_reregister),
+    control(
+        "UFFDIO_UNREGISTER",
+        "changes which accesses a userfaultfd tracks",
+        ReadyUserfaultfd,
+        memory::userfaultfd_reregister,
+    ),
     control("pidfd_getfd", "copies a file descriptor from a process", Nothing, memory::pidfd_getfd),
     control("memfd_create", "creates a memfd", Nothing, files::memfd_create),
     control("openat", "opens the root directory by path", Nothing, files::open_root),
