@@ -166,16 +166,6 @@ fn real_first_branch_to_a_node_that_only_stores_the_template_sends_only_changed_
     let (sent, dirty) =
         (residency()["wire_bytes"].as_u64().unwrap(), branched["freeze"]["dirty_pages"].as_u64().unwrap() * 4096);
     assert!(sent > 0 && sent < dirty * 2, "{sent} bytes were sent for {dirty} dirty bytes: {branched}");
-
-    // A branch of another machine of the template shares the memory of the first.
-    let first_bytes = image_bytes(other);
-    let sibling = only_child(&node.json(&["fork", BASE.name, "--on", "node-0"]));
-    sh(node, &sibling, "echo other >/dev/shm/token");
-    let cousin = only_child(&node.json(&["branch", &sibling, "--on", "node-1"]));
-    assert_eq!(sh(node, &cousin, "cat /dev/shm/token"), "other");
-    in_time("the second branch has arrived", || other.json(&["show", &cousin])["residency"]["is_settled"] == true);
-    let added_bytes = image_bytes(other).saturating_sub(first_bytes);
-    assert!(added_bytes < first_bytes / 2, "{added_bytes} bytes were added to {first_bytes}");
 }
 
 #[test]

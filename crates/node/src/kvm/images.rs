@@ -96,7 +96,7 @@ impl KvmEngine {
     fn open_stored(&self, stored: &Arc<StoredImage>) -> Result<Arc<Image>, EngineError> {
         let host = self.pool.host();
         let opened = if host.can_watch_memory() {
-            let ancestor = self.lock().resident_relative(stored.tenant(), stored.head());
+            let ancestor = self.lock().resident_ancestor(stored.tenant(), stored.head());
             let is_resumed = self
                 .saved
                 .store

@@ -89,8 +89,8 @@ impl Library for ImageTable {
         Some(known.stored?.reopen())
     }
 
-    fn resident_relative(&self, tenant: &Tenant, head: &Head) -> Option<Arc<Image>> {
-        self.lock().resident_relative(tenant, head)
+    fn resident_ancestor(&self, tenant: &Tenant, head: &Head) -> Option<Arc<Image>> {
+        self.lock().resident_ancestor(tenant, head)
     }
 
     fn store(&self) -> &Arc<Store> {

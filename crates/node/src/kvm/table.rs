@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use store::{Store, StoredImage};
-use types::{CpuProfile, Digest, Head, ImageId, MachineId, Manifest, Tenant};
+use types::{CpuProfile, Digest, Head, ImageId, MachineId, Tenant};
 use uuid::Uuid;
 use vm::Class;
 use vm::image::Image;
@@ -161,24 +161,12 @@ impl State {
         self.images.values().filter(is_copy).find(is_resident).cloned()
     }
 
-    /// Returns a fully resident image whose memory an image can share: its nearest ancestor, or else the image with which it has
-    /// the nearest common ancestor.
-    pub(super) fn resident_relative(&self, tenant: &Tenant, head: &Head) -> Option<Arc<Image>> {
+    /// Returns the nearest ancestor of an image that is fully resident, whose memory the image can share.
+    pub(super) fn resident_ancestor(&self, tenant: &Tenant, head: &Head) -> Option<Arc<Image>> {
         let open = self.images.values().filter(|known| known.tenant == *tenant).filter_map(|known| known.open.as_ref());
-        let resident: Vec<&Arc<Image>> = open.filter(|image| image.unsettled().is_none()).collect();
-        let nearest = |distance: &dyn Fn(&Image) -> Option<usize>| {
-            let related = resident.iter().filter_map(|image| Some((distance(image)?, *image)));
-            related.min_by_key(|(distance, _)| *distance).map(|(_, image)| Arc::clone(image))
-        };
-
-        let as_ancestor = |image: &Image| head.parents.iter().position(|parent| image.digest() == Some(*parent));
-        let as_cousin = |image: &Image| {
-            // An image without a head would have to be hashed first.
-            let manifest = image.made_manifest();
-            let other = manifest.as_deref().map(Manifest::head).or_else(|| Some(image.own_host_image()?.head()))?;
-            head.parents.iter().position(|parent| other.parents.contains(parent))
-        };
-        nearest(&as_ancestor).or_else(|| nearest(&as_cousin))
+        let distance = |image: &Image| head.parents.iter().position(|parent| image.digest() == Some(*parent));
+        let ancestors = open.filter(|image| image.unsettled().is_none()).filter_map(|image| Some((distance(image)?, image)));
+        ancestors.min_by_key(|(distance, _)| *distance).map(|(_, image)| Arc::clone(image))
     }
 
     /// Whether an image is still being fetched from other nodes, or is referenced outside the table: by a machine, a read

@@ -114,7 +114,7 @@ impl Fetch {
             };
             let about = About::decode(&opened.about);
             let related = about.related.iter().filter_map(|other| shared.library.whole(&(tenant.clone(), *other)));
-            let bases: Vec<Arc<Image>> = shared.library.resident_relative(tenant, &head).into_iter().chain(related).collect();
+            let bases: Vec<Arc<Image>> = shared.library.resident_ancestor(tenant, &head).into_iter().chain(related).collect();
             if bases.is_empty() {
                 shared.admit(head.ram_data_bytes())?;
             }

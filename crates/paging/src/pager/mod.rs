@@ -141,8 +141,8 @@ pub trait Library: Send + Sync {
     /// Returns a copy of this image in the store, if there is one.
     fn stored(&self, key: &Key) -> Option<Arc<StoredImage>>;
 
-    /// Returns the nearest ancestor of an image that is fully resident, or else such an image with a common ancestor.
-    fn resident_relative(&self, tenant: &Tenant, head: &Head) -> Option<Arc<Image>>;
+    /// Returns the nearest ancestor of an image that is fully resident.
+    fn resident_ancestor(&self, tenant: &Tenant, head: &Head) -> Option<Arc<Image>>;
 
     /// Returns the node's store.
     fn store(&self) -> &Arc<Store>;
