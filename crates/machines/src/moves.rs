@@ -150,7 +150,8 @@ impl Moves {
     /// template. If it `may_wait`, nodes whose room is held by tasks follow.
     fn destinations(&self, state: &State, machine: &Machine, may_wait: bool) -> Vec<NodeId> {
         let headrooms = Headroom::of_nodes(state);
-        let availability = |node: NodeId| headrooms[&node].availability(self.needs(state, machine, node));
+        let needs = self.needs(state, machine);
+        let availability = |node: NodeId| headrooms[&node].availability(needs(node));
         let is_full = |node: &NodeId| match availability(*node) {
             Availability::Now => false,
             Availability::AfterTasks(_) => !(may_wait && state.nodes[node].reads(WITH_KEY_REMOVAL)),
@@ -174,18 +175,20 @@ impl Moves {
         nodes.into_iter().take(CANDIDATES_MAX).collect()
     }
 
-    /// Returns the resources that a machine would take on another node.
-    fn needs(&self, state: &State, machine: &Machine, node: NodeId) -> Resources {
+    /// Returns a function for the resources that a machine would take on another node. The machine is measured only once, since
+    /// that takes time in proportion to its memory.
+    fn needs(&self, state: &State, machine: &Machine) -> impl Fn(NodeId) -> Resources {
         let bytes = machine.claim_bytes.max(self.local.service().machines().written_bytes(machine.forked.id));
-        needs_on(state, node, bytes, machine.class.vcpu_count())
+        move |node| needs_on(state, node, bytes, machine.class.vcpu_count())
     }
 
     /// Explains what a few of the other nodes lack.
     fn no_destination(&self, state: &State, machine: &Machine) -> HistoryError {
         let mut causes = Vec::new();
+        let needs_of = self.needs(state, machine);
         for (id, headroom) in Headroom::of_nodes(state) {
             let node = &state.nodes[&id];
-            let needs = self.needs(state, machine, id);
+            let needs = needs_of(id);
             if id != self.local.id() && node.is_open() && !node.is_stopping() && !needs.fits(headroom.now) {
                 causes.push(format!("{} {}", node.facts.name, headroom.explain(needs)));
             }
@@ -220,7 +223,7 @@ impl Moves {
 
         // The move itself reports why a machine cannot move.
         let movable = self.local.machine(id).ok().filter(|machine| check_movable(machine).is_ok());
-        let Some(each) = movable.map(|machine| self.needs(&state, &machine, to)) else { return Ok(()) };
+        let Some(each) = movable.map(|machine| self.needs(&state, &machine)(to)) else { return Ok(()) };
 
         let (priority, timeout) = self.urgency(copy_deadline)?;
         let request = HistoryRequest::ReserveRoom(id, RoomRequest { count: 1, each, priority, timeout });
