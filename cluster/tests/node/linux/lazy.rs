@@ -174,7 +174,8 @@ fn real_large_branch_opens_by_a_provisional_digest_and_is_the_base_of_the_next()
         "head -c 1000000 /dev/urandom >/dev/shm/seed; for i in $(seq 36); do cat /dev/shm/seed; done >/dev/shm/large";
     const SUM: &str = "tail -c 3000000 /dev/shm/large | md5sum";
     let cluster = Cluster::for_linux("provisional", 2, 1);
-    let (node, other) = (cluster.node(0), cluster.node(1));
+    let node = cluster.node(0);
+    let other = cluster.node(1);
     provide(node, PYTHON);
 
     // Returns the digest in the response, and the settled image on the other node.
