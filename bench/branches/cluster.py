@@ -25,7 +25,7 @@ NODES = ("node-1", "node-2", "node-3")
 NEAR, FAR = NODES[:2]
 TEMPLATE = "bench"
 ARRIVAL_TIMEOUT_S = 600
-ARRIVAL_POLL_S = 0.025
+ARRIVAL_POLL_S = 0.1
 IDLE_TIMEOUT_S = 60
 IDLE_WINDOW_S = 0.25
 # The share of one CPU that heartbeats and idle guests may use.
@@ -140,10 +140,11 @@ class Cluster:
         with self.fork(node), self.fork(node) as second:
             wait_for(f"the template's memory on {node}", is_loaded)
 
-    def wait_for_memory(self, machine: Machine) -> None:
-        """Waits until all memory of a machine has arrived on its node."""
+    def wait_for_memory(self, machine: Machine, node: str) -> None:
+        """Waits until all memory of a machine has arrived. Its own node is asked, since forwarding would add CPU time."""
+        endpoint = self.endpoints[NODES.index(node)]
         path = f"/v1/machines/{machine.id}"
-        wait_for(f"the memory of machine {machine.id}", lambda: self.recorder.request("GET", path)["residency"]["is_settled"])
+        wait_for(f"the memory of machine {machine.id}", lambda: endpoint.request("GET", path)["residency"]["is_settled"])
 
     def wait_for_copies(self) -> None:
         """Waits until every template and checkpoint is on as many nodes as the cluster wants."""

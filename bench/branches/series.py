@@ -4,7 +4,7 @@ from collections import deque
 
 from farfork import Machine, Machines
 
-from .cluster import Cluster, Sample
+from .cluster import NEAR, Cluster, Sample
 from .guest import PAGE
 from .heap import Heap
 from .options import CONTROL_HEAP_MIB, Options
@@ -72,7 +72,7 @@ def scatter(cluster: Cluster, parent: Heap, route: Route, steps: int) -> list[Sa
     for step in range(1, steps + 1):
         parent.change_pages(SCATTERED_PAGES)
         child, sample = time_branch(cluster, parent, route)
-        cluster.wait_for_memory(child)
+        cluster.wait_for_memory(child, route.node or NEAR)
         keep_newest(children, child)
         if step == steps:
             cluster.wait_until_idle()

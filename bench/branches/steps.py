@@ -69,7 +69,7 @@ def measure_branch(cluster: Cluster, parent: Heap, route: Route) -> tuple[Machin
     began = time.perf_counter()
 
     child, sample = time_branch(cluster, parent, route)
-    cluster.wait_for_memory(child)
+    cluster.wait_for_memory(child, route.node or NEAR)
     sample["arrival_ms"] = elapsed_ms(began)
     sample["cpu_ms"] = (host.busy_seconds() - time.process_time() - began_cpu_s) * 1000
     sample["attributed_cpu_ms"] = (cluster.cpu_seconds() - began_nodes_cpu_s) * 1000
