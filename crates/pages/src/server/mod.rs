@@ -120,8 +120,8 @@ pub trait ImageStore: Send + Sync + 'static {
     }
 }
 
-/// Reads an extent of the image against which patches are made. Returns `None` if the extent is not in memory.
-pub type ReadBase = dyn Fn(ExtentId) -> Option<Box<[u8; crate::wire::EXTENT_BYTES]>> + Send + Sync;
+/// Reads an extent of the image against which patches are made. An extent that is not in memory is absent.
+pub type ReadBase = dyn Fn(ExtentId) -> Extent + Send + Sync;
 
 /// An extent as returned by a store.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -168,7 +168,8 @@ impl Exchange {
             let extent = store.extent(&self.peer, &request.lease, request.image, *id, request.urgency).await;
             let (frames, is_last) = match self.counted(extent) {
                 Ok(extent) => {
-                    let (encoding, payload) = encode(extent, request.may_compress, || base.as_ref()?(*id));
+                    let read_base = || base.as_ref().map_or(Extent::Absent, |base| base(*id));
+                    let (encoding, payload) = encode(extent, request.may_compress, read_base);
                     if !payload.is_empty() {
                         count(&self.shared.counters.extents);
                         self.shared.counters.extent_bytes.fetch_add(payload.len() as u64, Ordering::Relaxed);
@@ -241,14 +242,20 @@ async fn read(receive: &mut RecvStream) -> Result<Bytes, BadFrame> {
 }
 
 /// Encodes an extent for the wire. An all-zero extent gets no payload, even if the store returned it as data.
-fn encode(extent: Extent, may_compress: bool, base: impl FnOnce() -> Option<Box<[u8; EXTENT_BYTES]>>) -> (Encoding, Bytes) {
+fn encode(extent: Extent, may_compress: bool, base: impl FnOnce() -> Extent) -> (Encoding, Bytes) {
+    static ZEROS: [u8; EXTENT_BYTES] = [0; EXTENT_BYTES];
+
     match extent {
         Extent::Absent => (Encoding::Absent, Bytes::new()),
         Extent::Zero => (Encoding::Zero, Bytes::new()),
         Extent::Data(data) if data.iter().all(|byte| *byte == 0) => (Encoding::Zero, Bytes::new()),
         Extent::Data(data) => {
-            let patch =
-                base().and_then(|base| Patch::between(&base, &data)).map(|patch| (Encoding::Patch, patch.into_payload()));
+            let patch = match base() {
+                Extent::Absent => None,
+                Extent::Zero => Patch::between(&ZEROS, &data),
+                Extent::Data(base) => base.first_chunk().and_then(|base| Patch::between(base, &data)),
+            };
+            let patch = patch.map(|patch| (Encoding::Patch, patch.into_payload()));
             let is_small = patch.as_ref().is_some_and(|(_, patch)| patch.len() < EXTENT_BYTES / 4);
             let block =
                 (may_compress && !is_small).then(|| wire::compress(&data)).flatten().map(|block| (Encoding::Lz4, block));

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use pages::server::Extent;
 use pages::wire::{EXTENTS_MAX, ExtentId, Refusal, RefusalCode};
 use store::StoredImage;
-use types::{Digest, EXTENT_LEN, ExtentIndex, Manifest};
+use types::{Digest, EXTENT_LEN, ExtentIndex, Manifest, Source};
 use vm::HostImage;
 use vm::image::manifest::Content as Read;
 use vm::image::{DigestCell, Image, Provisional, SaveError};
@@ -126,6 +126,15 @@ impl Content {
         let content = self.clone();
         tokio::task::spawn_blocking(move || without_peers(|| work(content))).await.map_err(failed)
     }
+}
+
+/// Reads an extent of the base of patches, if it is in memory.
+pub(super) fn read_base(base: &Image, id: ExtentId) -> Extent {
+    let region = usize::from(id.region);
+    if base.regions().get(region).is_some_and(|of| of.map().source_of(id.extent) == Some(Source::Zero)) {
+        return Extent::Zero;
+    }
+    base.resident_extent(region, id.extent).map_or(Extent::Absent, |bytes| Extent::Data(Bytes::from(bytes as Box<[u8]>)))
 }
 
 fn response(read: Read, buffer: Box<[u8; EXTENT_LEN]>) -> Extent {

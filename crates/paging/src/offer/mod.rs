@@ -398,7 +398,7 @@ impl ImageStore for ImageServer {
             return None;
         }
         let Content::Open(base) = self.catalogue.find_base(&offered.tenant, base)?.content else { return None };
-        Some(Box::new(move |id| base.resident_extent(usize::from(id.region), id.extent)))
+        Some(Box::new(move |id| content::read_base(&base, id)))
     }
 
     /// Records a reader's prefetch hints, keeping only the longest list per image. That list comes from the host whose children

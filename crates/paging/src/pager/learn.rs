@@ -181,7 +181,6 @@ impl Fetch {
             let requests = missing.into_iter().map(|(region, page, _)| self.request_hash_page(region, page));
             futures_util::future::join_all(requests).await;
         }
-        self.resolve_all().await;
         if searches {
             self.find_elsewhere().await;
         }
@@ -190,6 +189,9 @@ impl Fetch {
         let now = self.shared.now();
         self.state.borrow_mut().transfer.stream(now, self.shared.settings.streams);
         self.pump();
+
+        // This waits until the source has copied and hashed its memory. The stream requests the digests that it needs earlier.
+        self.resolve_all().await;
     }
 
     /// Returns the prefetch hints to report and the number of locally accessed extents, or `None` if all of those extents have

@@ -57,7 +57,12 @@ impl Fetch {
         let timeout = self.shared.settings.deadline;
         let is_deferred = self.defers_placement(urgency, &extents);
         let task = self.tasks.spawn(async move {
-            let pending = this.pending_among(extents.iter().copied());
+            let mut pending = this.pending_among(extents.iter().copied());
+            if urgency == Urgency::Stream {
+                // No child waits, and only extents with a known digest can be placed on other threads.
+                this.request_digests(&std::mem::take(&mut pending)).await;
+            }
+
             let base = base.originals(extents).await.map(Arc::new);
             let base_digest = base.as_deref().and_then(Originals::digest);
             let mut placement = Placement::new(&this, request, urgency, base.clone());

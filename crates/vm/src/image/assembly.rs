@@ -81,8 +81,8 @@ struct Part {
     written: PageSet,
     /// The new region, still without its new loose pages.
     next: ImageRegion,
-    /// The extents whose unwritten pages have been filled.
-    filled: HashSet<ExtentIndex>,
+    /// The extents that have all their pages.
+    completed: HashSet<ExtentIndex>,
 }
 
 impl Assembly {
@@ -92,7 +92,7 @@ impl Assembly {
         let mut parts = Vec::with_capacity(previous.len());
         for ((previous, changes), layer) in previous.iter().zip(changes).zip(layers) {
             let next = previous.with_layer(&plan(previous, &changes, policy).map, Arc::new(Layer::pending(layer)));
-            parts.push(Part { previous: previous.clone(), written: changes.written, next, filled: HashSet::new() });
+            parts.push(Part { previous: previous.clone(), written: changes.written, next, completed: HashSet::new() });
         }
 
         COPIED_BYTES.add(parts.iter().map(|part| part.written.len() * PAGE_SIZE).sum());
@@ -137,6 +137,7 @@ impl Assembly {
     /// Completes an extent of a new layer ahead of the others.
     pub(crate) fn complete_extent(&self, region: u8, extent: ExtentIndex) -> Result<(), Incomplete> {
         let is_written = match &*self.state.lock() {
+            State::Running(parts) if parts[usize::from(region)].completed.contains(&extent) => return Ok(()),
             State::Running(parts) => parts[usize::from(region)].written.extent_mask(extent) != 0,
             State::Ended(result) => return result.clone(),
         };
@@ -145,6 +146,11 @@ impl Assembly {
         let completed = copied.map_err(step("copying the written pages")).and_then(|()| self.fill(usize::from(region), extent));
         completed.map_err(|error| Incomplete(error.to_string()))?;
         self.result().unwrap_or(Ok(()))
+    }
+
+    /// Whether the assembly is in progress, and is known to have completed an extent. Does not wait.
+    pub(super) fn has_completed(&self, region: usize, extent: ExtentIndex) -> bool {
+        matches!(self.state.try_lock().as_deref(), Some(State::Running(parts)) if parts[region].completed.contains(&extent))
     }
 
     /// Returns the result, or `None` while the assembly is in progress.
@@ -182,12 +188,14 @@ impl Assembly {
         Ok(())
     }
 
-    /// Copies the pages of an extent that were not written from the previous image into the new layer.
+    /// Copies the pages of an extent that were not written from the previous image into the new layer. The written ones must be
+    /// there already.
     fn fill(&self, region: usize, extent: ExtentIndex) -> Result<(), AssemblyError> {
         let State::Running(parts) = &mut *self.state.lock() else { return Ok(()) };
         let part = &mut parts[region];
         let unwritten = !part.written.extent_mask(extent);
-        if unwritten == 0 || part.filled.contains(&extent) {
+        if unwritten == 0 || part.completed.contains(&extent) {
+            part.completed.insert(extent);
             return Ok(());
         }
 
@@ -205,7 +213,7 @@ impl Assembly {
             written.map_err(step("completing the image"))?;
             COPIED_BYTES.add(bytes.len() as u64);
         }
-        part.filled.insert(extent);
+        part.completed.insert(extent);
         Ok(())
     }
 }

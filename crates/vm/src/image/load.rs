@@ -39,6 +39,6 @@ pub fn load(host: &Host, stored: &Arc<StoredImage>) -> Result<Arc<Image>, LoadEr
     let disk = disk_size(head).map(|size| Disk::new(size, Arc::clone(stored) as _));
     let image = Image::opened((stored.digest(), head), checked, regions, None).with_disk(disk);
     image.seal().map_err(LoadError::Memory)?;
-    *image.manifest.lock() = Some(Arc::new(manifest));
+    image.manifest.get_or_init(|| Arc::new(manifest));
     Ok(Arc::new(image))
 }

@@ -71,10 +71,11 @@ impl Image {
     /// # Errors
     /// If the image cannot be read, or ([`SaveError::Unsettled`]) the digests of absent extents have not been fetched yet.
     pub fn manifest(&self) -> Result<Arc<Manifest>, SaveError> {
-        let mut manifest = self.manifest.lock();
-        if let Some(manifest) = &*manifest {
-            return Ok(Arc::clone(manifest));
+        let _one_at_a_time = self.hashing.lock();
+        if let Some(manifest) = self.made_manifest() {
+            return Ok(manifest);
         }
+
         let made = match self.own_host_image() {
             Some(host_image) => match host_image.stored() {
                 Some(stored) => stored.manifest()?,
@@ -85,13 +86,13 @@ impl Image {
         let digest = Digest::of(&made.head().encode()?);
         let known = *self.digest.get_or_init(|| digest);
         assert_eq!(known, digest, "the image's digest must not change");
-        Ok(Arc::clone(manifest.insert(Arc::new(made))))
+        Ok(Arc::clone(self.manifest.get_or_init(|| Arc::new(made))))
     }
 
     /// Returns the manifest if it is already computed. Does not wait for another thread that is computing it.
     #[must_use]
     pub fn made_manifest(&self) -> Option<Arc<Manifest>> {
-        self.manifest.try_lock()?.clone()
+        self.manifest.get().cloned()
     }
 
     /// Reads an extent of RAM if it is in memory. Does not block.
@@ -99,12 +100,14 @@ impl Image {
     /// # Errors
     /// If the memory cannot be read.
     pub fn read_resident(&self, region: usize, extent: ExtentIndex, buffer: &mut [u8; EXTENT_LEN]) -> io::Result<Content> {
-        let Some(region) = self.regions.get(region) else { return Ok(Content::Absent) };
-        match region.map.source_of(extent) {
+        let Some(memory) = self.regions.get(region) else { return Ok(Content::Absent) };
+        let is_completed = || self.assembly.as_ref().is_some_and(|assembly| assembly.has_completed(region, extent));
+        match memory.map.source_of(extent) {
             None | Some(Source::Zero) => Ok(Content::Zero),
-            Some(Source::Layer(_)) => match region.read_extent(extent, buffer)? {
+            Some(Source::Layer(_)) => match memory.read_extent(extent, buffer)? {
                 true if store::is_zero(&buffer[..]) => Ok(Content::Zero),
                 true => Ok(Content::Data),
+                false if is_completed() => self.read_pending(region, extent, buffer).map_err(io::Error::other),
                 false => Ok(Content::Absent),
             },
         }

@@ -84,8 +84,10 @@ pub struct Image {
     /// The extents that children touch first, if they were recorded before the image was hashed.
     working_set: OnceLock<Vec<WorkingSetRun>>,
     wire: OnceLock<Vec<u8>>,
-    /// The manifest, once the image has been hashed. Locked while it is being hashed.
-    manifest: Mutex<Option<Arc<Manifest>>>,
+    /// The manifest, once the image has been hashed.
+    manifest: OnceLock<Arc<Manifest>>,
+    /// Held while the image is being hashed.
+    hashing: Mutex<()>,
     /// The host image that backs this image, if any of its memory is or was fetched from other hosts.
     host_image: Option<Arc<HostImage>>,
     /// Whether the image was opened from a head, rather than frozen on this node.
@@ -156,7 +158,8 @@ impl Image {
             provisional: OnceLock::new(),
             working_set: OnceLock::new(),
             wire: OnceLock::new(),
-            manifest: Mutex::default(),
+            manifest: OnceLock::new(),
+            hashing: Mutex::default(),
             host_image,
             is_opened: false,
             assembly: None,
@@ -203,6 +206,19 @@ impl Image {
             _ => (base.ancestor_ids.clone(), Some(base.id)),
         };
         Self { ancestor_ids, predecessor, inherited_working_set: base.likely_touches().to_vec(), ..self }
+    }
+
+    /// Returns the digests of the ancestors, nearest first, if the image was opened without sharing the memory of any other.
+    #[must_use]
+    pub fn unshared_ancestors(&self) -> &[Digest] {
+        let is_unshared = self.is_opened && self.ancestor_ids.is_empty() && self.predecessor.is_none();
+        if is_unshared { &self.parents } else { &[] }
+    }
+
+    /// Returns the ID of the oldest ancestor whose memory the image shares.
+    #[must_use]
+    pub fn shared_ancestor(&self) -> Option<ImageId> {
+        self.ancestor_ids.last().copied()
     }
 
     pub(crate) fn predecessor(&self) -> Option<ImageId> {
