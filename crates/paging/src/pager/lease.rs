@@ -130,7 +130,8 @@ impl Fetch {
                 let page = HashPage::new(vec![nonce.marker(); HASH_PAGE_DIGESTS as usize]);
                 pages.insert(page.digest(), page);
             }
-            if !manifests.is_empty() {
+            // A base that was read from the store has no manifest yet.
+            if !bases.is_empty() || stored.is_some() {
                 pages = pages_beside(pages, &manifests, (*digest, &head), (&link, &opened)).await;
             }
             let base = closest(bases, &head, &pages);

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 use store::{Hold, StoredImage};
-use types::{Digest, HashPage, Head, LayerIndex, RegionHead};
+use types::{Digest, EXTENT_SIZE, HashPage, Head, LayerIndex, RegionHead};
 
 use super::difference::Difference;
 use super::disk::RemoteDisk;
@@ -19,6 +19,9 @@ use crate::image::checked::check_head;
 use crate::image::{Image, ImageRegion, Layer, LoadError, Nonce};
 use crate::memfd;
 use crate::sys::uffd::Alias;
+
+/// An image copies the rest of an ancestor's sparse layers only if that is at most this multiple of its changes.
+const SPARSE_PER_CHANGED_MAX: usize = 2;
 
 type Opened = (Arc<HostImage>, Arc<Image>);
 
@@ -46,7 +49,7 @@ struct Sharing<'a> {
     patched: Option<Patched>,
 }
 
-/// Returns the first of the `candidates` from which the fewest extents of an image's RAM differ. `pages` has its hash pages.
+/// Returns the first of the `candidates` beside which an image's RAM takes the least memory. `pages` has its hash pages.
 #[must_use]
 pub fn closest(candidates: Vec<Arc<Image>>, head: &Head, pages: &HashMap<Digest, Arc<HashPage>>) -> Option<Arc<Image>> {
     let distance = |image: &Arc<Image>| {
@@ -59,7 +62,22 @@ pub fn closest(candidates: Vec<Arc<Image>>, head: &Head, pages: &HashMap<Digest,
         }
         Some(count)
     };
-    candidates.into_iter().min_by_key(|image| distance(image).unwrap_or(usize::MAX))
+    let distances: Vec<Option<usize>> = candidates.iter().map(distance).collect();
+
+    // An earlier branch that arrived before any ancestor was resident has its own copy of that memory, which it would pass on.
+    let ram_extents = usize::try_from(head.ram_data_bytes() / EXTENT_SIZE).expect("64-bit host");
+    let of_ancestor = candidates.iter().zip(&distances).find(|(image, _)| is_ancestor(image, head));
+    let duplicated = of_ancestor.and_then(|(_, distance)| *distance).map_or(0, |distance| ram_extents.saturating_sub(distance));
+
+    let cost = |(image, distance): &(Arc<Image>, Option<usize>)| {
+        let shares_ancestor = is_ancestor(image, head) || image.shared_ancestor().is_some();
+        distance.map_or(usize::MAX, |distance| if shares_ancestor { distance } else { distance + duplicated })
+    };
+    candidates.into_iter().zip(distances).min_by_key(cost).map(|(image, _)| image)
+}
+
+fn is_ancestor(image: &Image, head: &Head) -> bool {
+    image.digest().is_some_and(|digest| head.parents.contains(&digest))
 }
 
 impl HostImage {
@@ -201,16 +219,21 @@ type SharedRegion = (Difference, BTreeSet<u32>);
 
 /// Compares each region with `base`. An entry is `None` if sharing is not worthwhile.
 fn own_extents(base: &Image, head: &Head, pages: &HashMap<Digest, Arc<HashPage>>) -> Option<Vec<Option<SharedRegion>>> {
-    let is_ancestor = base.digest().is_some_and(|digest| head.parents.contains(&digest));
+    let is_ancestor = is_ancestor(base, head);
     let of_region = |(difference, region): (Difference, &RegionHead)| {
         let mut own: BTreeSet<u32> = difference.changed.keys().copied().collect();
-        if !is_ancestor {
-            // Otherwise a series of branches would keep a layer of each, for the few extents that have not changed since. The
-            // bottom layer of an ancestor stays in memory anyway.
-            own.extend(difference.base.extents_in_sparse_layers(&own, LayerIndex((!base.ancestor_ids().is_empty()).into())));
-            if 2 * own.len() > region.map.data_extent_count() as usize {
-                return None;
-            }
+
+        // The bottom layer of an ancestor stays in memory anyway.
+        let has_ancestor = is_ancestor || base.shared_ancestor().is_some();
+        let sparse = difference.base.extents_in_sparse_layers(&own, LayerIndex(has_ancestor.into()));
+
+        // A machine would keep a layer of each earlier image, for the few extents that have not changed since. Many machines may
+        // share an ancestor, so what each copies from it is limited.
+        if !is_ancestor || sparse.len() <= SPARSE_PER_CHANGED_MAX * own.len() {
+            own.extend(sparse);
+        }
+        if !has_ancestor && 2 * own.len() > region.map.data_extent_count() as usize {
+            return None;
         }
         Some((difference, own))
     };

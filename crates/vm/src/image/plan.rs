@@ -34,7 +34,7 @@ const BOTTOM: LayerIndex = LayerIndex(0);
 /// Sizes that steer incremental freezes.
 #[derive(Clone, Copy, Debug)]
 pub struct Policy {
-    /// Bytes that a freeze may copy, and that an image's layers may waste, however little has changed.
+    /// Bytes that a freeze may copy, however little has changed. An image's layers may waste half of that.
     pub slack_bytes: u64,
     /// Size of a copy from which children start before it is complete. `None` to always wait.
     pub early_bytes: Option<u64>,
@@ -58,10 +58,12 @@ pub(super) fn plan(previous: &ImageRegion, changes: &Changes, policy: Policy) ->
     let planner = Planner { previous, map: without_freed(&previous.map, &changes.freed), changes, policy };
     let written_bytes = changes.written.len() * PAGE_SIZE;
     let budget_extents = (AMPLIFICATION_MAX * written_bytes + policy.slack_bytes) / EXTENT_SIZE;
-    let compacted = planner.compacted(written_bytes.max(policy.slack_bytes) / EXTENT_SIZE);
+    let compaction_extents = written_bytes.max(policy.slack_bytes) / EXTENT_SIZE;
 
     if !policy.allows_loose_pages || previous.loose.extent_count() as u64 <= budget_extents {
-        let all = planner.overlay(planner.changed_extents().chain(compacted.iter().copied()));
+        let changed: BTreeSet<u32> = planner.changed_extents().collect();
+        let compacted = planner.compacted(&changed, compaction_extents);
+        let all = planner.overlay(changed.into_iter().chain(compacted.iter().copied()));
         let copied_extents: usize = all.copied.iter().map(Range::len).sum();
         if !policy.allows_loose_pages || copied_extents as u64 <= budget_extents + compacted.len() as u64 {
             return all;
@@ -70,7 +72,9 @@ pub(super) fn plan(previous: &ImageRegion, changes: &Changes, policy: Policy) ->
 
     let written = changes.written.extents().map(|(extent, _)| extent.0);
     let unsupported = written.filter(|extent| !planner.supports_loose_pages(*extent));
-    planner.overlay(unsupported.chain(planner.folded(budget_extents)).chain(compacted))
+    let replaced: BTreeSet<u32> = unsupported.chain(planner.folded(budget_extents)).collect();
+    let compacted = planner.compacted(&replaced, compaction_extents);
+    planner.overlay(replaced.into_iter().chain(compacted))
 }
 
 struct Planner<'a> {
@@ -90,7 +94,7 @@ struct Window {
     changed: u64,
 }
 
-/// The part of a layer that a region uses.
+/// The part of a layer that the next image would use.
 struct LayerUse {
     index: LayerIndex,
     used_bytes: u64,
@@ -162,10 +166,11 @@ impl Planner<'_> {
         extents
     }
 
-    /// Returns up to `budget_extents` extents to move out of sparse layers, sparsest first, so that those can be freed.
-    fn compacted(&self, budget_extents: u64) -> Vec<u32> {
-        let mut layers = self.layer_uses();
-        let used_bytes: u64 = layers.iter().map(|layer| layer.used_bytes).sum();
+    /// Returns up to `budget_extents` extents to move out of sparse layers, sparsest first, so that those can be freed. The new
+    /// layer has the `replaced` extents anyway.
+    fn compacted(&self, replaced: &BTreeSet<u32>, budget_extents: u64) -> Vec<u32> {
+        let mut layers = self.layer_uses(replaced);
+        let used_bytes = layers.iter().map(|layer| layer.used_bytes).sum::<u64>() + replaced.len() as u64 * EXTENT_SIZE;
         let mut wasted_bytes: u64 = layers.iter().map(|layer| layer.size_bytes.saturating_sub(layer.used_bytes)).sum();
         layers.retain(|layer| 2 * layer.used_bytes < layer.size_bytes);
         layers.sort_by_key(|layer| layer.used_bytes * 1000 / layer.size_bytes);
@@ -173,22 +178,24 @@ impl Planner<'_> {
         let budget_extents = usize::try_from(budget_extents).expect("64-bit host");
         let mut extents = Vec::new();
         for layer in layers {
-            if wasted_bytes <= self.policy.slack_bytes + used_bytes / 4 {
+            if wasted_bytes <= self.policy.slack_bytes / 2 + used_bytes / 4 {
                 break;
             }
             wasted_bytes -= layer.size_bytes - layer.used_bytes;
             let runs = self.map.runs().iter().filter(|run| run.source == Source::Layer(layer.index));
-            extents.extend(runs.flat_map(types::Run::extents).take(budget_extents - extents.len()));
+            let remaining = runs.flat_map(types::Run::extents).filter(|extent| !replaced.contains(extent));
+            extents.extend(remaining.take(budget_extents - extents.len()));
         }
         extents
     }
 
     /// Returns the layers that can be compacted.
-    fn layer_uses(&self) -> Vec<LayerUse> {
+    fn layer_uses(&self, replaced: &BTreeSet<u32>) -> Vec<LayerUse> {
         let mut used_bytes = vec![0; self.previous.layers.len()];
         for run in self.map.runs() {
             if let Source::Layer(layer) = run.source {
-                used_bytes[usize::from(layer.0)] += u64::from(run.count) * EXTENT_SIZE;
+                let remaining = u64::from(run.count) - replaced.range(run.extents()).count() as u64;
+                used_bytes[usize::from(layer.0)] += remaining * EXTENT_SIZE;
             }
         }
 
