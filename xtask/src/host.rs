@@ -14,11 +14,13 @@ use crate::{kvm, nextest};
 
 /// Name prefixes of the tests that depend on the host's kernel and cgroups. By default these run, along with the tests that
 /// need KVM.
-const TESTS: [&str; 6] = [
+const TESTS: [&str; 8] = [
     "farfork-vm::it holes::child_killed",
+    "farfork-vm::it incremental::",
     "farfork-vm::it self_test::",
     "farfork-vm::it workers::",
     "farfork-vm::it escape::cgroup_blocks_attempts",
+    "farfork::node linux::incremental::",
     "farfork::node linux::stories::real_children_evaluate",
     "farfork::node linux::stories::real_branches",
 ];
