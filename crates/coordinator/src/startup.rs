@@ -117,7 +117,9 @@ impl Services {
         supervise("drain", &self.moves, Moves::drain_machines);
         supervise("machines paused at shutdown", &self.shutdown, Shutdown::resume_preserved);
         supervise("events", &self.events, Events::record_changes);
+        supervise("leftover images", &self.images, Images::free_leftovers);
         supervise("unused images", &self.images, Images::free_unused_images);
+        supervise("templates of arriving machines", &self.local, storage::ancestors::share_templates);
         supervise("parents of retained branches", &self.locator, Locator::watch_remote_parents);
         supervise("reports of machines", &self.local, directory::report_machines);
         supervise("lost machines", &self.local, directory::record_losses);

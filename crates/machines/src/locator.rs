@@ -1,6 +1,7 @@
 //! Finds the node of a machine, running or paused, and connects to its agent.
 
 use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -20,6 +21,7 @@ use membership::peers::{Call, MachineRequest, TRANSFER_TIMEOUT};
 use membership::{ClusterError, LocalNode, Membership, OperationError};
 use node::peers::Stream;
 use node::registry::Machine;
+use node::service::Images;
 use node::settings::Record;
 use node::{MachineGuard, NodeError, ShortId};
 use parking_lot::Mutex;
@@ -191,14 +193,36 @@ impl Locator {
         loop {
             tokio::time::sleep(PARENTS_INTERVAL).await;
             let parents = self.local.service().images().remote_parents();
-            for parent in parents {
-                if !self.runs_elsewhere(parent).await {
-                    // This fails only if the node is stopping.
-                    let _ = self.local.run_unlimited(move |service| service.images().end_series(parent)).await;
-                }
+            for (parent, sources) in parents {
+                self.check_remote_parent(parent, &sources).await;
                 tokio::time::sleep(INTERVAL_PER_PARENT).await;
             }
         }
+    }
+
+    /// Frees the branches that this node retains for a machine, if it has ended or has left the node at `sources`.
+    async fn check_remote_parent(&self, parent: MachineId, sources: &[SocketAddr]) {
+        let is_at_source = self.runs_at(parent, sources).await;
+        if is_at_source == Some(true) {
+            return;
+        }
+
+        let end = match (self.runs_elsewhere(parent).await, is_at_source) {
+            (false, _) => Images::end_series,
+            (true, Some(_)) => Images::end_small_series,
+            (true, None) => return,
+        };
+        // This fails only if the node is stopping.
+        let _ = self.local.run_unlimited(move |service| end(service.images(), parent)).await;
+    }
+
+    /// Asks the member at the first known one of these addresses whether it runs a machine. Returns `None` without a response.
+    async fn runs_at(&self, id: MachineId, addresses: &[SocketAddr]) -> Option<bool> {
+        let state = self.local.member().ok()?.consensus.stale();
+        let node_at = |address: &SocketAddr| state.nodes.iter().find(|(_, node)| node.facts.address == *address);
+        let (&node, _) = addresses.iter().find_map(node_at)?;
+
+        self.describe_on(node, id).await.ok().map(|records| !records.is_empty())
     }
 
     /// Returns whether a machine's likely node or the directory confirms that it runs on another node.

@@ -23,7 +23,7 @@ use super::nat::{Nat, Rules};
 pub use error::{EngineError, ErrorKind};
 #[cfg(feature = "bench")]
 pub use facts::Probed;
-pub use facts::{ForkOptions, Forked, ImageFacts, PoolFacts, Residency, SpareRequest};
+pub use facts::{ForkOptions, Forked, ImageFacts, PoolFacts, Residency, SpareRequest, Unshared};
 pub(crate) use paging::RESERVE_BYTES;
 pub use paging::pager::{Holders, OpenSpec};
 pub use saved::Store;
@@ -293,6 +293,23 @@ pub trait Images: Send + Sync + 'static {
 
     /// Frees the images that [`Self::retain`] has kept, except for `wanted`.
     fn release_retained(&self, _wanted: &HashSet<ImageId>) {}
+
+    /// Frees the memory of an image unless it is in use. It is first written to the store, if it is not there. The next
+    /// fork reads it from there.
+    fn close(&self, _image: ImageId) {}
+
+    /// Returns the open images that share no memory with their ancestors, if one of them is new since the last call.
+    fn take_unshared(&self) -> Vec<Unshared> {
+        Vec::new()
+    }
+
+    /// Starts reading all RAM of a stored image in the background.
+    ///
+    /// # Errors
+    /// If the image is unknown or cannot be opened, or memory is short.
+    fn fill(&self, _image: ImageId) -> Result<(), EngineError> {
+        Ok(())
+    }
 }
 
 /// The backend that runs machines on one host.

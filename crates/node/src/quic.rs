@@ -45,7 +45,7 @@ const STREAM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Remaining certificate validity below which the node logs a warning.
 const WARN_BEFORE: Duration = Duration::from_hours(30 * 24);
 /// Interval between sweeps for expired leases.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 const CORES_PER_THREAD: usize = 16;
 /// Maximum time that a stopping node waits for its connections to close.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);

@@ -23,6 +23,9 @@ use crate::templates::Templates;
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Leftovers are checked more often, as long as that takes at most one part in `IDLE_FACTOR` of the time.
+const LEFTOVERS_INTERVAL_MIN: Duration = Duration::from_millis(250);
+const IDLE_FACTOR: u32 = 5;
 /// Idle timeout of an unused image while the node is short of memory or disk space.
 const SHORTAGE_GRACE: Duration = Duration::from_secs(3);
 
@@ -91,9 +94,36 @@ impl Images {
         !is_leftover || is_cluster_image
     }
 
-    /// Frees images left over from forks and branches, until the runtime shuts down. Images that are registered with the
-    /// cluster are released by the leader. This node itself drops only those of removed checkpoints and, if the store is short
-    /// of space, those that it merely caches; the reconciler then reports them as gone.
+    /// Frees the images that branches, checkpoints and moves have left, until the runtime shuts down. A search leaves several each
+    /// second, so the delay decides how many of them a node holds.
+    pub async fn free_leftovers(self: Arc<Self>) {
+        let Ok(member) = self.local.member() else { return };
+        loop {
+            let began = Instant::now();
+            let member = Arc::clone(member);
+            let freeing = self.local.host().work(move |service| {
+                // The leader would release the copy of a removed checkpoint only after a minute.
+                let state = member.consensus.stale();
+                let is_read = |image: &control::state::Image| image.readers_of(member.node()).next().is_some();
+                let is_needed = |key: &ImageKey| {
+                    member.claims.contains(key)
+                        || state.images.get(key).is_some_and(|image| image.unneeded.is_none() || is_read(image))
+                };
+
+                service.images().free_leftovers(Instant::now().into_std(), is_needed)?;
+                service.images().trim_series();
+                Ok(())
+            });
+            if let Err(error) = freeing.await {
+                tracing::debug!(%error, "cannot free leftover images");
+            }
+
+            tokio::time::sleep((began.elapsed() * IDLE_FACTOR).clamp(LEFTOVERS_INTERVAL_MIN, CHECK_INTERVAL)).await;
+        }
+    }
+
+    /// Frees other unused images, until the runtime shuts down. Images that are registered with the cluster are released by the
+    /// leader. If the store is short of space, this node drops those that it merely caches; the reconciler then reports them as gone.
     pub async fn free_unused_images(self: Arc<Self>) {
         let Ok(member) = self.local.member() else { return };
         loop {
@@ -109,15 +139,7 @@ impl Images {
                 };
                 let is_short = is_disk_short || service.machines().memory_use().is_tight();
 
-                // The leader would release the copy of a removed checkpoint only after a minute.
-                let is_needed = |key: &ImageKey| {
-                    let image = state.images.get(key);
-                    member.claims.contains(key)
-                        || image.is_some_and(|image| image.unneeded.is_none() || image.readers_of(own).next().is_some())
-                };
-                service.images().trim_series();
                 service.images().learn_digests();
-                service.images().free_leftovers(Instant::now().into_std(), is_needed)?;
                 service.images().free_unused(
                     Instant::now().into_std(),
                     if is_short { SHORTAGE_GRACE } else { UNNEEDED_TIMEOUT },

@@ -2,6 +2,7 @@
 //! bucket. It starts no machines. The [`catalog`] copies and deletes the files.
 #![forbid(unsafe_code)]
 
+pub mod ancestors;
 pub mod bases;
 pub mod bucket;
 pub mod files;

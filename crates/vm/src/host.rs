@@ -12,6 +12,7 @@ use crate::cpu::given::Asked;
 use crate::cpu::{Backend, Given, GuestCpu, Maker};
 pub use crate::facts::{EMULATES_RING_0, HostError, available_memory, memory_limit, total_memory};
 use crate::facts::{HostFacts, classify};
+pub use crate::sys::process::trim_heap;
 use crate::sys::uffd::{Factory, Mode};
 
 /// Open devices and detected capabilities of this host.

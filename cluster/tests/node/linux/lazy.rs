@@ -9,7 +9,7 @@ use crate::stored::{Archive, Stored};
 use crate::support::{Node, eventually};
 
 /// Returns the memory in bytes that a node's images take.
-fn image_bytes(node: &Node) -> u64 {
+pub(super) fn image_bytes(node: &Node) -> u64 {
     open_bytes(node, |path| path.starts_with("/memfd:"))
 }
 
@@ -290,7 +290,11 @@ fn real_later_branches_of_one_machine_take_only_what_has_changed_since() {
         branch(&parent, "head -c 70000 /dev/urandom >/dev/shm/0");
     }
     let [_, own, all_layers] = branch(&stranger, "echo >/dev/shm/data");
-    assert_eq!(own, all_layers, "a worker can read the memory of another machine");
+    // The template may have become resident by now.
+    let images = other.http("GET", "/v1/images", b"").json();
+    let template = images["images"].as_array().unwrap().iter().find(|image| image["depth"] == 0);
+    let template_bytes = template.map_or(0, |image| image["stored_bytes"].as_u64().unwrap());
+    assert!([0, template_bytes].contains(&(all_layers - own)), "a worker can read the memory of another machine");
 
     // A settled branch needs neither its source nor the earlier branches, whose memory it shares.
     let sum = sh(node, &parent, "echo last >/dev/shm/1; cat /dev/shm/* | md5sum");

@@ -17,6 +17,7 @@ mod images;
 mod incremental;
 mod kernels;
 mod lazy;
+mod leftovers;
 mod links;
 mod main_process;
 mod memory;

@@ -157,3 +157,16 @@ mod tests {
         }
     }
 }
+
+/// An image that holds its own copy of the memory that it has inherited.
+#[derive(Clone, Debug)]
+pub struct Unshared {
+    /// The owning tenant.
+    pub tenant: Tenant,
+    /// The image's digest, if that is known yet.
+    pub digest: Option<Digest>,
+    /// The digests of its ancestors, nearest first.
+    pub ancestors: Vec<Digest>,
+    /// Whether the image is reported for the first time.
+    pub is_new: bool,
+}

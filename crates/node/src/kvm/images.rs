@@ -17,7 +17,7 @@ use vm::probe::{self, Command};
 use super::errors::{load_error, pager_error, pool_error, save_error, unknown_image, wrong_proof};
 use super::table::KnownImage;
 use super::{EPOCH, KvmEngine, remote};
-use crate::engine::{EngineError, ErrorKind, Guest, ImageFacts, Images, OpenSpec, Residency};
+use crate::engine::{EngineError, ErrorKind, Guest, ImageFacts, Images, OpenSpec, Residency, Unshared};
 use crate::guest::template::{BuildSpec, Stage};
 use crate::pager::Usage;
 
@@ -227,5 +227,17 @@ impl Images for KvmEngine {
 
     fn release_retained(&self, wanted: &HashSet<ImageId>) {
         self.cache.release_retained(wanted);
+    }
+
+    fn close(&self, image: ImageId) {
+        self.cache.close(image);
+    }
+
+    fn take_unshared(&self) -> Vec<Unshared> {
+        self.lock().take_unshared()
+    }
+
+    fn fill(&self, image: ImageId) -> Result<(), EngineError> {
+        self.start_filling(image)
     }
 }

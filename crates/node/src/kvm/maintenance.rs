@@ -97,6 +97,8 @@ fn close_idle_images(stop: &Stop, cache: &Cache, idle_timeout: Duration) {
             cache.release_all_retained();
             cache.release(short_bytes, CHECK_INTERVAL);
         }
+        // Transfers leave tens of megabytes of free buffers in the arenas of many threads.
+        vm::host::trim_heap();
         metrics::store(cache.store.used_bytes(), cache.store.corrupt_records());
     }
 }

@@ -1,5 +1,6 @@
 //! The real engine, on KVM or the software CPU: a pool of jailed workers, the images in memory, and the image store.
 
+mod ancestors;
 mod build;
 mod denial;
 mod errors;
@@ -15,7 +16,7 @@ mod saved;
 mod spares;
 mod table;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsString;
 use std::num::NonZeroU64;
 use std::os::unix::net::UnixStream;
@@ -139,6 +140,8 @@ struct State {
     spares: Arc<Spares>,
     /// `KnownImage::pattern_pages` of the probe images that were copied from other nodes, since the store does not keep it.
     patterns: HashMap<(Tenant, types::Digest), u64>,
+    /// The images that were reported as sharing no memory with their ancestors.
+    reported_unshared: HashSet<ImageId>,
     /// A lock for each image that a node without userfaultfd is fetching.
     fetches: HashMap<(Tenant, types::Digest), Arc<Mutex<()>>>,
 }

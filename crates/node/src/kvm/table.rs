@@ -21,7 +21,7 @@ use uuid::Uuid;
 use vm::Class;
 use vm::image::Image;
 
-use super::State;
+use super::{Machine, State};
 use crate::engine::{EngineError, ErrorKind, ImageFacts};
 use crate::fitness::Fitness;
 use crate::pager::Handle;
@@ -169,6 +169,14 @@ impl State {
         ancestors.min_by_key(|(distance, _)| *distance).map(|(_, image)| Arc::clone(image))
     }
 
+    /// Returns the images that the running machines were forked from.
+    pub(super) fn bases(&self) -> impl Iterator<Item = (&Tenant, &Arc<Image>)> {
+        self.machines.values().filter_map(|machine| match machine {
+            Machine::Running(running) => Some((&running.tenant, &running.base)),
+            Machine::Gone { .. } => None,
+        })
+    }
+
     /// Whether an image is still being fetched from other nodes, or is referenced outside the table: by a machine, a read
     /// lease, the hasher or a save. Spare children do not count.
     pub(super) fn is_in_use(&self, image: &Arc<Image>) -> bool {
@@ -191,8 +199,12 @@ pub(super) struct Cache {
 impl Cache {
     /// Returns the open images that have been unused for at least `idle`, least recently used first.
     fn unused(state: &mut State, idle: Duration) -> Vec<ImageId> {
+        // Closing the template of a resumed or moved machine would free nothing, and the next such machine could not share it.
+        let ancestors: HashSet<ImageId> = state.bases().filter_map(|(_, base)| base.shared_ancestor()).collect();
+        let is_in_use = |image: &Arc<Image>| ancestors.contains(&image.id()) || state.is_in_use(image);
+
         let listed = state.images.values().filter(|known| !known.is_retained);
-        let open = listed.filter_map(|known| Some((known.id, state.is_in_use(known.open.as_ref()?))));
+        let open = listed.filter_map(|known| Some((known.id, is_in_use(known.open.as_ref()?))));
         let mut unused = Vec::new();
         for (id, is_in_use) in open.collect::<Vec<_>>() {
             let Some(known) = state.images.get_mut(&id) else { continue };
@@ -247,30 +259,49 @@ impl Cache {
         freed
     }
 
+    /// Closes an image unless it is in use.
+    pub(super) fn close(&self, id: ImageId) {
+        // The images of a resumed machine may never settle, but what they lack is in the store.
+        self.store_if(id, |image| image.unsettled().is_none_or(|host_image| host_image.stored().is_some()));
+
+        let mut state = self.state.lock();
+        let is_unused = |known: &KnownImage| known.open.as_ref().is_some_and(|image| !state.is_in_use(image));
+        if !state.images.get(&id).is_some_and(|known| known.stored.is_some() && is_unused(known)) {
+            return;
+        }
+        let closed = state.images.get_mut(&id).and_then(|known| known.open.take());
+        state.spares.remove(id);
+        drop(state);
+
+        drop(closed);
+        self.pager.sweep();
+    }
+
     /// Writes the complete copies of other nodes' images that have been unused for `idle` to the store, so that they can be
     /// closed. They get no name, so they last until they are removed or the node restarts.
     pub(super) fn store_remote_copies(&self, idle: Duration) {
-        let is_copy = |known: &KnownImage, image: &Image| {
-            let is_fetched = image.own_host_image().is_some_and(|of| of.is_settled());
-            known.stored.is_none() && is_fetched
-        };
-        let copies: Vec<(ImageId, Tenant, Arc<Image>)> = {
-            let mut state = self.state.lock();
-            let unused = Self::unused(&mut state, idle);
-            let open = unused.iter().filter_map(|id| Some((state.images.get(id)?, state.images.get(id)?.open.as_ref()?)));
-            let copies = open.filter(|(known, image)| is_copy(known, image));
-            copies.map(|(known, image)| (known.id, known.tenant.clone(), Arc::clone(image))).collect()
-        };
-        for (id, tenant, image) in copies {
-            let saved = self.store.hold(&tenant).map_err(Into::into).and_then(|hold| vm::image::save(&image, hold, |_, _| {}));
-            let mut state = self.state.lock();
-            let Some(known) = state.images.get_mut(&id) else { continue };
-            match saved {
-                Ok(stored) => known.stored = Some(stored.reopen()),
-                Err(error) => {
-                    tracing::warn!(image = %id, %error, "cannot move an unused image from memory to the store; will retry");
-                    known.used = Instant::now();
-                }
+        let unused = Self::unused(&mut self.state.lock(), idle);
+        for id in unused {
+            self.store_if(id, |image| image.own_host_image().is_some_and(|of| of.is_settled()));
+        }
+    }
+
+    /// Writes an image to the store, if it is not there yet and `is_selected` accepts it.
+    fn store_if(&self, id: ImageId, is_selected: impl Fn(&Image) -> bool) {
+        let known = self.state.lock().images.get(&id).cloned();
+        let Some(KnownImage { tenant, open: Some(image), stored: None, .. }) = known else { return };
+        if !is_selected(&image) {
+            return;
+        }
+
+        let saved = self.store.hold(&tenant).map_err(Into::into).and_then(|hold| vm::image::save(&image, hold, |_, _| {}));
+        let mut state = self.state.lock();
+        let Some(known) = state.images.get_mut(&id) else { return };
+        match saved {
+            Ok(stored) => known.stored = Some(stored.reopen()),
+            Err(error) => {
+                tracing::warn!(image = %id, %error, "cannot move an unused image from memory to the store");
+                known.used = Instant::now();
             }
         }
     }

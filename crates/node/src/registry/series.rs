@@ -36,6 +36,11 @@ impl Registry {
         self.lock().series.iter().map(|(series, branches)| (*series, branches.values().copied().collect())).collect()
     }
 
+    /// Returns the branches of a series, oldest first.
+    pub(crate) fn branches_of(&self, series: Series) -> Vec<ImageId> {
+        self.lock().series.get(&series).into_iter().flat_map(|branches| branches.values().copied()).collect()
+    }
+
     /// Returns whether an image belongs to a series.
     pub(crate) fn is_in_series(&self, image: ImageId) -> bool {
         self.lock().series.values().any(|branches| branches.values().any(|branch| *branch == image))

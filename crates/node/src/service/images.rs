@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 use control::catalog::Kind;
 use control::state::ImageKey;
 use parking_lot::Mutex;
-use types::{CpuProfile, Digest, FullName, ImageId, Name, Tenant};
+use types::{CpuProfile, Digest, FullName, ImageId, MachineId, Name, Tenant};
 
+use super::retention::Leftover;
 use crate::engine::{Engine, ImageFacts, OpenSpec, Residency};
 use crate::error::NodeError;
 use crate::fitness::Fitness;
@@ -32,14 +33,8 @@ pub struct Images {
     unused: Mutex<HashMap<ImageId, Instant>>,
     /// Images that are freed soon after their last user.
     pub(super) leftovers: Mutex<HashMap<ImageId, Leftover>>,
-}
-
-/// An image that has served the operation for which it was created or opened.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Leftover {
-    /// Whether a caller was told of the image, and may fork it again.
-    pub(super) is_reusable: bool,
-    pub(super) unused_since: Option<Instant>,
+    /// The addresses from which the last branch of each machine of another node was read.
+    pub(super) sources: Mutex<HashMap<MachineId, Vec<SocketAddr>>>,
 }
 
 /// A template that is being built.
@@ -104,6 +99,7 @@ impl Images {
             damaged: Mutex::default(),
             unused: Mutex::default(),
             leftovers: Mutex::default(),
+            sources: Mutex::default(),
         }
     }
 
@@ -187,7 +183,8 @@ impl Images {
         let facts = self.find(given, None)?.facts;
         let (id, name) = (facts.id, FullName { tenant: facts.tenant, name: name.clone() });
         let facts = self.engine.save(id, &name, &mut log_progress("save", &name))?;
-        self.registry.saved_image(facts, name);
+        self.registry.saved_image(facts, name.clone());
+        self.record_saved(id, &name);
         self.image(&id.to_string())
     }
 

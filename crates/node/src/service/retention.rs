@@ -1,87 +1,148 @@
-//! Decides how long the images of branches stay in memory (decision 102).
+//! Decides how long the images of branches and checkpoints stay in memory (decision 102).
 //!
 //! A branch to another node belongs to a [`Series`] on both nodes. When its image is removed, the engine *retains* the memory:
 //! the reader maps what is equal in the next branch, and the source sends only the pages that differ.
 //!
-//! An image becomes a [`Leftover`] once the fork that created or opened it has succeeded, and stops being one when it is forked
-//! again. Leftovers are freed soon after their last user. Other images wait for [`Images::free_unused`].
+//! An image becomes a [`Leftover`] once the operation that created or opened it has succeeded, and stops being one when it is
+//! forked again. Leftovers are freed soon after their last user. Other images wait for [`Images::free_unused`].
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::net::SocketAddr;
 use std::time::Instant;
 
+use api::NodeAddress;
 use api::wire::Inheritance;
+use control::catalog::Kind;
 use control::state::ImageKey;
-use types::{ImageId, MachineId, NodeId};
+use types::{FullName, ImageId, MachineId, NodeId};
 
 use super::fork::{ForkFrom, ForkSpec};
-use super::images::{Images, Leftover};
+use super::images::Images;
+use crate::engine::Unshared;
 use crate::error::NodeError;
 use crate::registry::{Image, Origin, Series};
 
-/// Maximum memory in bytes that unused branches may add, apart from the one that was used last.
-const REUSABLE_BYTES_MAX: u64 = 32 << 20;
-/// Maximum number of unused branches that stay forkable.
-const REUSABLE_IMAGES_MAX: usize = 16;
+/// Memory in bytes that unused leftovers may add, however little the other images take.
+const BUDGET_BYTES_MIN: u64 = 16 << 20;
+/// Unused leftovers may add one byte for this many of the other images.
+const BUDGET_DIVISOR: u64 = 8;
+/// Maximum number of unused leftovers that stay in memory.
+const BUDGET_IMAGES_MAX: usize = 16;
+/// Memory in bytes from which a branch is retained although its parent has moved.
+const MOVED_PARENT_BYTES_MIN: u64 = 128 << 20;
+
+/// An image that has served the operation for which it was created or opened.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Leftover {
+    origin: LeftBy,
+    unused_since: Option<Instant>,
+}
+
+/// The operation that has left an image.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LeftBy {
+    /// Its caller was told of the image, and may fork it again. It stays within the budget.
+    Branch,
+    /// A checkpoint, move, resume or rollback. An image that is still needed stays open within the budget.
+    Transition,
+    /// A fork of a checkpoint, which more may follow. The image stays while it is needed.
+    CheckpointFork,
+}
 
 impl Images {
     /// Records that a fork has started children of an image on this node.
     pub(super) fn record_fork(&self, image: &Image, spec: &ForkSpec) {
         let id = image.facts.id;
         let inheritance = spec.settings.inheritance.as_deref();
-        if spec.settings.was.is_some() || spec.settings.is_replacement || inheritance.is_some_and(is_checkpoint) {
-            self.add_leftover(id, false);
+        if spec.settings.was.is_some() || spec.settings.is_replacement {
+            self.add_leftover(id, LeftBy::Transition);
             return;
         }
 
         match (&spec.from, inheritance) {
-            (ForkFrom::Machine(_), _) => self.add_leftover(id, true),
-            (ForkFrom::Remote { .. }, Some(Inheritance { parent, state, .. })) => {
-                self.add_leftover(id, true);
+            (_, Some(inheritance)) if is_checkpoint(inheritance) => self.add_leftover(id, LeftBy::CheckpointFork),
+            (ForkFrom::Machine(_), _) => self.add_leftover(id, LeftBy::Branch),
+            (ForkFrom::Remote { holders, .. }, Some(Inheritance { parent, state, .. })) => {
+                self.add_leftover(id, LeftBy::Branch);
                 self.registry.add_branch(Series { parent: *parent, reader: None }, *state, id);
+                self.sources.lock().insert(*parent, holders.iter().filter_map(NodeAddress::literal).collect());
             }
             _ => {}
         }
     }
 
+    /// Records that an image has been saved under a name.
+    pub(super) fn record_saved(&self, image: ImageId, name: &FullName) {
+        if Kind::of(&name.name) == Kind::Checkpoint {
+            self.add_leftover(image, LeftBy::Transition);
+        }
+    }
+
     /// Records that another node has started children of a new branch of `parent`.
     pub(super) fn record_sent(&self, image: ImageId, parent: MachineId, reader: NodeId) {
-        self.add_leftover(image, true);
+        self.add_leftover(image, LeftBy::Branch);
         self.registry.add_branch(Series { parent, reader: Some(reader) }, *image.as_uuid(), image);
     }
 
-    /// Removes the leftovers that have no name and no user, except for the last few branches and the images for which
-    /// `is_needed` returns true. Call this periodically.
+    /// Frees the leftovers that have no user, except for the last few. Those that have a name, or for which `is_needed` returns true,
+    /// are only closed. Call this periodically.
     ///
     /// # Errors
     /// [`NodeError`] for the first image that cannot be removed.
     pub fn free_leftovers(&self, now: Instant, is_needed: impl Fn(&ImageKey) -> bool) -> Result<(), NodeError> {
-        let unused: HashSet<ImageId> = self.unused_where(|_, key| !key.is_some_and(&is_needed)).into_iter().collect();
+        let ids: HashSet<ImageId> = self.leftovers.lock().keys().copied().collect();
+        let in_series = self.registry.branches();
         let mut due = Vec::new();
-        let mut reusable = Vec::new();
-        for (id, leftover) in self.leftovers.lock().iter_mut() {
-            if !unused.contains(id) {
-                leftover.unused_since = None;
-            } else if leftover.is_reusable {
-                reusable.push((*leftover.unused_since.get_or_insert(now), *id));
-            } else {
-                due.push(*id);
+        let mut budgeted = Vec::new();
+        let mut needed = HashSet::new();
+
+        for image in self.registry.images_where(|image| ids.contains(&image.facts.id)) {
+            let id = image.facts.id;
+            let key = image.facts.digest.map(|digest| ImageKey { tenant: image.facts.tenant.clone(), digest });
+            if image.name.is_some() || key.is_some_and(|key| is_needed(&key)) {
+                needed.insert(id);
+            }
+
+            // An image that a user has saved is a template now. The last branch of a series is no base once it is closed.
+            let is_template = image.name.as_ref().is_some_and(|name| !is_transient(name));
+            let stays = is_template || self.engine.is_in_use(id) || (needed.contains(&id) && in_series.contains(&id));
+
+            let mut leftovers = self.leftovers.lock();
+            let Some(leftover) = leftovers.get_mut(&id) else { continue };
+            match (leftover.origin, needed.contains(&id)) {
+                _ if stays => leftover.unused_since = None,
+                (LeftBy::CheckpointFork, true) => leftover.unused_since = None,
+                (LeftBy::Branch, _) | (LeftBy::Transition, true) => {
+                    budgeted.push((*leftover.unused_since.get_or_insert(now), id));
+                }
+                (LeftBy::Transition | LeftBy::CheckpointFork, false) => due.push(id),
             }
         }
 
-        let last_branches = self.last_branches();
-        reusable.retain(|(_, id)| !last_branches.contains(id));
-        reusable.sort_unstable_by_key(|entry| Reverse(*entry));
-        let reusable: Vec<ImageId> = reusable.into_iter().map(|(_, id)| id).collect();
-        due.extend_from_slice(&reusable[self.count_within_budget(&reusable)..]);
+        let last_images = self.last_images();
+        budgeted.retain(|(_, id)| !last_images.contains(id));
+        budgeted.sort_unstable_by_key(|entry| Reverse(*entry));
+        let budgeted: Vec<ImageId> = budgeted.into_iter().map(|(_, id)| id).collect();
 
+        // A closed image can still be forked, but a removed branch cannot. So the last one stays, whatever its size.
+        let last_branch = budgeted.iter().copied().find(|id| !needed.contains(id));
+        due.extend(self.beyond_budget(&budgeted, last_branch));
+
+        // Closing an image may take long, after which another may have become needed. So the removals come first.
+        due.sort_by_key(|id| needed.contains(id));
         for id in due {
             // A fork may have chosen the image meanwhile.
-            let leftover = self.leftovers.lock().remove(&id);
-            if leftover.is_some() {
-                self.forget_image(id)?;
-                tracing::debug!(image = %id, "freed a leftover image");
+            if self.leftovers.lock().remove(&id).is_none() {
+                continue;
             }
+
+            if needed.contains(&id) {
+                self.engine.close(id);
+            } else {
+                self.forget_image(id)?;
+            }
+            tracing::debug!(image = %id, "freed a leftover image");
         }
         Ok(())
     }
@@ -93,6 +154,22 @@ impl Images {
         }
     }
 
+    /// Returns the open images that share no memory with their ancestors, if one of them is new since the last call.
+    #[must_use]
+    pub fn take_unshared(&self) -> Vec<Unshared> {
+        self.engine.take_unshared()
+    }
+
+    /// Starts reading all RAM of an image in the background. Returns `false` if this node does not have the image.
+    ///
+    /// # Errors
+    /// [`NodeError`] if the image cannot be opened, or memory is short.
+    pub fn fill(&self, key: &ImageKey) -> Result<bool, NodeError> {
+        let Some(image) = self.best_copy(&key.tenant, key.digest) else { return Ok(false) };
+        self.engine.fill(image.facts.id)?;
+        Ok(true)
+    }
+
     /// Returns the nodes that probably have an earlier branch of a machine of this node.
     #[must_use]
     pub fn readers_of(&self, parent: MachineId) -> Vec<NodeId> {
@@ -100,17 +177,31 @@ impl Images {
         all.filter(|(series, _)| series.parent == parent).filter_map(|(series, _)| series.reader).collect()
     }
 
-    /// Returns the machines of other nodes for which this node retains a branch.
+    /// Returns the machines of other nodes for which this node keeps an unused branch, each with the addresses that it was read from.
     #[must_use]
-    pub fn remote_parents(&self) -> BTreeSet<MachineId> {
-        let removed = self.registry.removed_branches().into_iter();
-        removed.filter(|(series, _)| series.reader.is_none()).map(|(series, _)| series.parent).collect()
+    pub fn remote_parents(&self) -> BTreeMap<MachineId, Vec<SocketAddr>> {
+        let read = self.registry.series().into_iter().filter(|(series, _)| series.reader.is_none());
+        let unused = read.filter(|(_, branches)| branches.iter().any(|image| !self.engine.is_in_use(*image)));
+        let parents = unused.map(|(series, _)| series.parent);
+        parents.map(|parent| (parent, self.sources.lock().get(&parent).cloned().unwrap_or_default())).collect()
     }
 
     /// Frees the branches that are retained for a machine of another node.
     pub fn end_series(&self, parent: MachineId) {
         self.registry.remove_branches(Series { parent, reader: None }, |_| true);
         self.engine.release_retained(&self.registry.branches());
+    }
+
+    /// Frees the branches that are retained for a machine that has left the node which sent them, unless they are large. Its new node
+    /// does not know of them, so they only save traffic, and cannot be mapped.
+    pub fn end_small_series(&self, parent: MachineId) {
+        let branches = self.registry.branches_of(Series { parent, reader: None });
+        let others = self.registry.image_ids(|image| !branches.contains(&image.facts.id));
+        let added_bytes =
+            self.engine.resident_bytes(&[&others[..], &branches].concat()).saturating_sub(self.engine.resident_bytes(&others));
+        if added_bytes < MOVED_PARENT_BYTES_MIN {
+            self.end_series(parent);
+        }
     }
 
     /// Frees the retained branches that a newer one has replaced, or whose parent has left this node. Call this periodically.
@@ -122,41 +213,54 @@ impl Images {
             self.registry.remove_branches(series, |image| branches.contains(&image) && !wanted.contains(&image));
         }
 
+        self.sources.lock().retain(|parent, _| !self.registry.branches_of(Series { parent: *parent, reader: None }).is_empty());
         self.engine.release_retained(&self.registry.branches());
     }
 
-    fn add_leftover(&self, image: ImageId, is_reusable: bool) {
-        self.leftovers.lock().insert(image, Leftover { is_reusable, unused_since: None });
+    fn add_leftover(&self, image: ImageId, origin: LeftBy) {
+        self.leftovers.lock().insert(image, Leftover { origin, unused_since: None });
     }
 
-    /// Returns the last branch of each machine of this node. The machine maps its layers, so removing it would free little.
-    fn last_branches(&self) -> HashSet<ImageId> {
+    /// Returns the last image of each machine of this node. The machine maps its layers, so removing it would free little.
+    fn last_images(&self) -> HashSet<ImageId> {
         let mut last = HashMap::new();
         for image in self.registry.images_where(|image| matches!(image.origin, Origin::Machine(_))) {
             if let Origin::Machine(parent) = image.origin {
                 last.insert(parent, image.facts.id);
             }
         }
-        last.into_iter().filter(|(parent, _)| self.registry.is_here(*parent)).map(|(_, image)| image).collect()
+
+        // IDs grow with time. A machine that has been resumed or has moved here does not map its earlier images.
+        let is_mapped = |(parent, image): &(MachineId, ImageId)| {
+            let is_earlier = self.registry.running_machine(*parent).is_ok_and(|machine| *image < machine.image);
+            self.registry.is_here(*parent) && !is_earlier
+        };
+        last.into_iter().filter(is_mapped).map(|(_, image)| image).collect()
     }
 
-    /// Returns how many of these unused images may stay, from the first on. Layers that other images keep cost nothing.
-    fn count_within_budget(&self, unused: &[ImageId]) -> usize {
-        if unused.len() <= 1 {
-            return unused.len();
+    /// Returns those of the unused images that do not fit into the budget. Earlier ones are preferred, and `exempt` stays whatever its
+    /// size. Layers that other images keep cost nothing.
+    fn beyond_budget(&self, unused: &[ImageId], exempt: Option<ImageId>) -> Vec<ImageId> {
+        let mut candidates = unused.iter().copied().filter(|image| Some(*image) != exempt).peekable();
+        if candidates.peek().is_none() {
+            return Vec::new();
         }
 
-        let mut kept = self.registry.image_ids(|image| !unused[1..].contains(&image.facts.id));
-        let limit_bytes = self.engine.resident_bytes(&kept) + REUSABLE_BYTES_MAX;
-        let mut count = 1;
-        for &image in unused.iter().take(REUSABLE_IMAGES_MAX).skip(1) {
+        let mut kept = self.registry.image_ids(|image| !unused.contains(&image.facts.id));
+        let other_bytes = self.engine.resident_bytes(&kept);
+        kept.extend(exempt);
+        let limit_bytes = other_bytes + BUDGET_BYTES_MIN.max(other_bytes / BUDGET_DIVISOR);
+        let limit_bytes = limit_bytes.max(self.engine.resident_bytes(&kept));
+
+        let mut excess = Vec::new();
+        for image in candidates.by_ref().take(BUDGET_IMAGES_MAX - usize::from(exempt.is_some())) {
             kept.push(image);
             if self.engine.resident_bytes(&kept) > limit_bytes {
-                break;
+                excess.extend(kept.pop());
             }
-            count += 1;
         }
-        count
+        excess.extend(candidates);
+        excess
     }
 
     /// Returns the newest branch of a series, and the newest that has settled. If none has, the oldest will settle first.
@@ -180,4 +284,9 @@ impl Images {
 /// Returns whether children inherit from a checkpoint, and not from a branch.
 fn is_checkpoint(inheritance: &Inheritance) -> bool {
     inheritance.history.events.last().is_some_and(|event| event.id == inheritance.state)
+}
+
+/// Returns whether a name is that of a checkpoint, the state of a branch, or a paused machine.
+fn is_transient(name: &FullName) -> bool {
+    matches!(Kind::of(&name.name), Kind::Checkpoint | Kind::Paused)
 }

@@ -45,12 +45,17 @@ fn killed_branch(service: &Service, parent: MachineId) -> Image {
     report.image
 }
 
-/// Records a branch as if it had come from another node, and removes it as a client does.
-fn retain_as_reader(service: &Service, image: &Image) -> ImageId {
+/// Records a branch as if it had come from another node.
+fn record_as_reader(service: &Service, image: &Image) {
     let from = ForkFrom::Remote { image: types::Digest::of(b"branch"), holders: Vec::new() };
     let settings = MachineSettings { inheritance: image.inheritance.clone(), ..MachineSettings::default() };
     let spec = ForkSpec { from, count: 1, limit_bytes: None, verify: false, network: false, tenant: None, settings };
     service.images().record_fork(image, &spec);
+}
+
+/// Records a branch as if it had come from another node, and removes it as a client does.
+fn retain_as_reader(service: &Service, image: &Image) -> ImageId {
+    record_as_reader(service, image);
     service.images().forget(&image.facts.id.to_string()).unwrap()
 }
 
@@ -72,10 +77,34 @@ fn reader_retains_the_last_removed_branch_until_its_parent_ends() {
     let second = retain_as_reader(&service, &killed_branch(&service, parent));
     images.trim_series();
     assert_eq!([first, second].map(|image| is_in_memory(&service, image)), [false, true]);
-    assert_eq!(Vec::from_iter(images.remote_parents()), [parent]);
+    assert_eq!(Vec::from_iter(images.remote_parents().into_keys()), [parent]);
 
     images.end_series(parent);
     assert!(!is_in_memory(&service, second) && images.remote_parents().is_empty());
+}
+
+#[test]
+fn reader_watches_the_parent_of_an_unused_branch_that_is_still_listed() {
+    let (service, _data) = service("");
+    let parent = first_child(&fork(&service, probe(), 1).unwrap());
+    let branch = fork(&service, ForkFrom::Machine(parent), 1).unwrap();
+    record_as_reader(&service, &branch.image);
+    assert!(service.images().remote_parents().is_empty());
+
+    service.machines().kill_one(first_child(&branch)).unwrap();
+    assert_eq!(Vec::from_iter(service.images().remote_parents().into_keys()), [parent]);
+}
+
+#[test]
+fn only_a_large_branch_is_retained_after_its_parent_has_moved() {
+    for (layer_mib, stays) in [(1, false), (200, true)] {
+        let (service, _data) = service(&format!("machine_mib=1,layer_mib={layer_mib}"));
+        let parent = first_child(&fork(&service, probe(), 1).unwrap());
+        let retained = retain_as_reader(&service, &killed_branch(&service, parent));
+
+        service.images().end_small_series(parent);
+        assert_eq!(is_in_memory(&service, retained), stays, "{layer_mib} MiB");
+    }
 }
 
 #[test]
@@ -173,6 +202,22 @@ fn large_unused_branches_are_freed_except_for_the_last_of_each_machine_and_one_m
 
     service.images().free_leftovers(Instant::now(), |_| false).unwrap();
     assert_eq!(killed.map(|image| is_in_memory(&service, image)), [false, true, false, true, true]);
+}
+
+#[test]
+fn large_checkpoint_does_not_displace_the_small_branches_before_it() {
+    let (service, _data) = service("machine_mib=1");
+    let class = Class::new(MemorySize::from_bytes(256 << 20).unwrap(), 1).unwrap();
+    let parent = first_child(&fork(&service, probe(), 1).unwrap());
+    let small = [(); 4].map(|()| killed_branch(&service, parent).facts.id);
+
+    let large = fork(&service, ForkFrom::Guest(Guest::Probe, class), 1).unwrap();
+    service.machines().kill_one(first_child(&large)).unwrap();
+    let name = Name::parse(&format!("farfork-checkpoint.{}", Uuid::now_v7().simple())).unwrap();
+    service.images().save(&large.image.facts.id.to_string(), &name).unwrap();
+
+    service.images().free_leftovers(Instant::now(), |_| false).unwrap();
+    assert_eq!(small.map(|image| is_in_memory(&service, image)), [true; 4]);
 }
 
 #[test]

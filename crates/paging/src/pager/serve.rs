@@ -17,7 +17,7 @@ use crate::metrics;
 use crate::offer::About;
 
 /// Interval between sweeps for unused images.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of open images on one thread.
 const FETCHES_MAX: usize = 4096;
 

@@ -182,6 +182,12 @@ impl Crash {
     }
 }
 
+/// Returns the free pages of the heap to the kernel. malloc itself returns only those at the end of an arena.
+pub fn trim_heap() {
+    // SAFETY: `malloc_trim` has no preconditions and does not affect live allocations.
+    unsafe { libc::malloc_trim(0) };
+}
+
 /// Configures malloc to use a single `brk` heap that never shrinks, so that no worker thread needs `mmap` to allocate.
 pub(crate) fn use_single_brk_heap() {
     let settings = [
