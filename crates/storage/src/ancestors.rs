@@ -26,7 +26,7 @@ pub async fn share_templates(local: Arc<LocalNode>) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
 
-        // A template takes memory before it saves any.
+        // Loading a template needs memory at once, and saves some only for later arrivals.
         let finding = local.host().work(|service| {
             Ok(if service.machines().memory_use().is_tight() { Vec::new() } else { service.images().take_unshared() })
         });

@@ -1,4 +1,4 @@
-//! What branches and checkpoints leave in the memory of nodes.
+//! Memory use of nodes: shared templates, and the budget for unused checkpoints.
 
 use super::disks::only_child;
 use super::lazy::image_bytes;
