@@ -230,8 +230,12 @@ impl Catalog<'_> {
         if self.template_copies == 1 && !image.facts.is_stored() {
             return Candidates::default();
         }
-        // Rendezvous hashing by family sends related images to the same nodes, which then store and receive only the difference.
+
+        // A node with a related image stores and receives only the difference. Rendezvous hashing by family usually finds the same
+        // nodes before the first copy is complete, but any change to an image may change its family.
+        let related = if self.prefers_related { self.state.images.holders_of_related(&named.key()) } else { BTreeSet::new() };
         let family = image.facts.sketch().map_or_else(|| named.digest.to_string(), |sketch| sketch.family().to_string());
+
         self.rank(|id, node| {
             let has_space = node.has_disk_space(image.facts.size_bytes());
             // The only copy of an image is tried even on a node that seems too full: its store may share most of the data. The
@@ -240,7 +244,7 @@ impl Catalog<'_> {
                 && (has_space || is_leaving)
                 && image.holders.get(&id).is_none_or(|holder| holder.is_kept() && !holder.is_settled())
                 && node.facts.check_runs(&image.facts.profile).is_ok();
-            suits.then(|| (has_space, hash(&format!("{}/{family}/{id}", named.name.tenant))))
+            suits.then(|| (has_space, (!related.contains(&id), hash(&format!("{}/{family}/{id}", named.name.tenant)))))
         })
     }
 

@@ -32,7 +32,8 @@ pub const WITH_HISTORIES: u8 = 4;
 pub const WITH_TENANTS: u8 = 5;
 /// The first format with the steps of the catalog.
 pub const WITH_CATALOG: u8 = 6;
-/// The first format that removes idempotency keys. Nodes that read it also let machines wait for the capacity of tasks.
+/// The first format that removes idempotency keys. Nodes that read it also let machines wait for the capacity of tasks, and
+/// keep the copies of related images together.
 pub const WITH_KEY_REMOVAL: u8 = 7;
 /// The newest format, which this version announces.
 pub const NEWEST: u8 = WITH_KEY_REMOVAL;
