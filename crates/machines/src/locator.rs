@@ -192,8 +192,8 @@ impl Locator {
     pub async fn watch_remote_parents(self: Arc<Self>) {
         loop {
             tokio::time::sleep(PARENTS_INTERVAL).await;
-            let parents = self.local.service().images().remote_parents();
-            for (parent, sources) in parents {
+            let listing = self.local.host().work(|service| Ok(service.images().remote_parents()));
+            for (parent, sources) in listing.await.unwrap_or_default() {
                 self.check_remote_parent(parent, &sources).await;
                 tokio::time::sleep(INTERVAL_PER_PARENT).await;
             }

@@ -52,10 +52,7 @@ impl KvmEngine {
         // Borrow under the lock: cloning the `Arc` would make an image appear to be in use.
         let state = self.lock();
         let named = ids.iter().filter_map(|id| state.images.get(id)?.open.as_ref());
-        let bases = state.machines.values().filter_map(|machine| match machine {
-            Machine::Running(running) => Some(&running.base),
-            Machine::Gone { .. } => None,
-        });
+        let bases = state.bases().map(|(_, base)| base);
         let images: HashMap<ImageId, &Arc<Image>> = named.chain(bases).map(|image| (image.id(), image)).collect();
         vm::image::resident_bytes(images.into_values().map(|image| &**image))
     }

@@ -318,13 +318,14 @@ impl Worker {
         self.group.lock().as_ref().map_or(Ok(false), |group| group.limit_processes(0).map(|()| true))
     }
 
-    /// Reverts [`Worker::lock_processes`], and returns whether that succeeded.
-    fn unlock_processes(&self) -> bool {
+    /// Reverts [`Worker::lock_processes`].
+    fn unlock_processes(&self) -> std::io::Result<()> {
         if let Some(group) = &*self.group.lock() {
-            return group.limit_processes(THREADS_MAX).is_ok();
+            return group.limit_processes(THREADS_MAX).map_err(std::io::Error::other);
         }
-        let pid = self.mail().pid.and_then(Pid::from_raw);
-        pid.is_some_and(|pid| allow_fork(pid).is_ok())
+
+        let pid = self.mail().pid.and_then(Pid::from_raw).ok_or(std::io::ErrorKind::NotFound)?;
+        allow_fork(pid)
     }
 
     /// Whether the worker is allowed to fork a copier process for a branch.
@@ -351,7 +352,8 @@ impl Worker {
         };
         // All of the worker's memory is now resident, so allow it to fork again. If its limit cannot be changed, the
         // worker keeps branching without a copier process.
-        if !self.unlock_processes() {
+        if let Err(error) = self.unlock_processes() {
+            tracing::debug!(%error, "cannot let a worker start copiers; its freezes will copy during the pause");
             self.is_fork_forbidden.store(true, Ordering::Release);
         }
         *watching = Watching::Was(watched.faults());
