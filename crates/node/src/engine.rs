@@ -28,7 +28,7 @@ pub(crate) use paging::RESERVE_BYTES;
 pub use paging::pager::{Holders, OpenSpec};
 pub use saved::Store;
 pub use vm::Ended;
-pub use vm::pool::ForkTimes;
+pub use vm::pool::{ForkTimes, PageOutCause};
 
 /// The machines on one host. The node chooses their IDs.
 pub trait Machines: Send + Sync + 'static {
@@ -123,12 +123,11 @@ pub trait Machines: Send + Sync + 'static {
         None
     }
 
-    /// Moves some of a machine's private memory to disk, and returns the bytes that this has freed. With `is_urgent`, that
-    /// includes memory that the machine will probably need soon.
+    /// Moves some of a machine's private memory to disk, and returns the bytes that this has freed.
     ///
     /// # Errors
     /// [`EngineError`] if the machine is unknown, or the disk is full or fails.
-    fn page_out(&self, _machine: MachineId, _is_urgent: bool) -> Result<u64, EngineError> {
+    fn page_out(&self, _machine: MachineId, _cause: PageOutCause) -> Result<u64, EngineError> {
         Ok(0)
     }
 

@@ -22,7 +22,7 @@ use vm::Class;
 
 use super::engine::{
     Ended, Engine, EngineError, ErrorKind, ForkOptions, ForkTimes, Forked, Freeze, Guest, ImageFacts, Images, Machines,
-    OpenSpec, PoolFacts, Residency, SourceState, Store, Usage,
+    OpenSpec, PageOutCause, PoolFacts, Residency, SourceState, Store, Usage,
 };
 use crate::data::DataDirectory;
 use crate::engine::named::SavedImages;
@@ -320,7 +320,7 @@ impl Machines for FakeEngine {
         state.machines.keys().map(|id| (*id, (self.options.machine_bytes, cpu(id)))).collect()
     }
 
-    fn page_out(&self, _machine: MachineId, _is_urgent: bool) -> Result<u64, EngineError> {
+    fn page_out(&self, _machine: MachineId, _cause: PageOutCause) -> Result<u64, EngineError> {
         Ok(self.options.pages_out.into())
     }
 

@@ -28,7 +28,7 @@ use parking_lot::{Mutex, MutexGuard};
 use types::{CpuProfile, ImageId, MachineId, NodeId, PageIndex, Tenant};
 use vm::class::Devices;
 use vm::image::Image;
-use vm::pool::{Jailed, PoolError, Settings};
+use vm::pool::{Jailed, PageOutCause, PoolError, Settings};
 use vm::probe::{self, Command};
 use vm::{Class, Pool};
 
@@ -381,8 +381,8 @@ impl Machines for KvmEngine {
         self.running(machine).ok()?.jailed.cpu_time().ok()
     }
 
-    fn page_out(&self, machine: MachineId, is_urgent: bool) -> Result<u64, EngineError> {
-        self.running(machine)?.jailed.page_out(is_urgent).map_err(pool_error)
+    fn page_out(&self, machine: MachineId, cause: PageOutCause) -> Result<u64, EngineError> {
+        self.running(machine)?.jailed.page_out(cause).map_err(pool_error)
     }
 
     fn page_out_room_bytes(&self) -> u64 {

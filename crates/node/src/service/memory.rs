@@ -18,7 +18,7 @@ use types::{MachineId, Reason};
 use vm::class::Devices;
 
 use super::machines::Machines;
-use crate::engine::{Ended, EngineError, RESERVE_BYTES};
+use crate::engine::{Ended, EngineError, PageOutCause, RESERVE_BYTES};
 use crate::error::NodeError;
 use crate::guest::blocking::BlockingClient;
 
@@ -265,7 +265,8 @@ impl Machines {
     /// Pages out a part of one idle machine. Returns the bytes that this has freed, or `None` if there is no such machine.
     fn page_out_some(&self, is_urgent: bool) -> Option<u64> {
         let id = self.activity.lock().next_to_page_out(is_urgent, Instant::now())?;
-        let paged_out = self.page_out_part(id, is_urgent);
+        let cause = if is_urgent { PageOutCause::Shortage } else { PageOutCause::Idle };
+        let paged_out = self.page_out_part(id, cause);
         Some(paged_out.inspect_err(|error| tracing::debug!(machine = %id, %error, "cannot page a machine out")).unwrap_or(0))
     }
 
@@ -277,7 +278,7 @@ impl Machines {
         // A busy guest writes pages again, so the work is bounded by its size.
         let mut left_bytes = self.registry.running_machine(id)?.class.memory().bytes();
         loop {
-            let freed_bytes = self.page_out_part(id, true)?;
+            let freed_bytes = self.page_out_part(id, PageOutCause::Request)?;
             left_bytes = left_bytes.saturating_sub(freed_bytes);
             if freed_bytes < PAGE_OUT_PART_MIN || left_bytes == 0 {
                 return Ok(());
@@ -285,12 +286,12 @@ impl Machines {
         }
     }
 
-    fn page_out_part(&self, id: MachineId, is_urgent: bool) -> Result<u64, EngineError> {
-        let paged_out = self.engine.page_out(id, is_urgent);
+    fn page_out_part(&self, id: MachineId, cause: PageOutCause) -> Result<u64, EngineError> {
+        let paged_out = self.engine.page_out(id, cause);
         let freed_bytes = *paged_out.as_ref().unwrap_or(&0);
         // The worker's time for paging out does not make its machine busy.
         let cpu = self.engine.cpu_time(id);
-        self.activity.lock().record_page_out(id, freed_bytes, cpu, is_urgent);
+        self.activity.lock().record_page_out(id, freed_bytes, cpu, cause.is_urgent());
         self.accounts().subtract(id, freed_bytes);
         crate::metrics::paged_out(freed_bytes);
         paged_out

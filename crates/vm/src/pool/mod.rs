@@ -58,7 +58,7 @@ pub use fork::ForkTimes;
 use keeper::Shelf;
 pub use keeper::machine_cost_bytes;
 pub use machine::Jailed;
-pub use resources::{Memory, RateLimits};
+pub use resources::{Memory, PageOutCause, RateLimits};
 use worker::Worker;
 
 /// Timeout for requests that a worker usually handles within milliseconds. Generous, since test hosts are slow and shared.

@@ -22,6 +22,25 @@ use crate::worker::protocol::ToWorker;
 /// worker's memory limit.
 const PAGE_OUT_EXTENTS: u32 = 256;
 
+/// The reason for paging a machine out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PageOutCause {
+    /// The machine is idle. Extents with only a few written pages stay, since they free little and are often in use.
+    Idle,
+    /// Memory is short, so those extents go too.
+    Shortage,
+    /// Like a shortage, but a user has asked for it. So it waits for a freeze or rebase, instead of leaving the machine alone.
+    Request,
+}
+
+impl PageOutCause {
+    /// Whether memory that the machine will probably need soon is paged out too.
+    #[must_use]
+    pub fn is_urgent(self) -> bool {
+        self != Self::Idle
+    }
+}
+
 /// Limits on how fast a machine may use the host.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RateLimits {
@@ -157,14 +176,15 @@ impl Jailed {
     }
 
     /// Moves some of the memory that the machine has written to the host's disk, and returns the bytes that this has freed.
-    /// Extents with only a few written pages free little and are often in use, so they stay unless `is_urgent`.
     ///
     /// # Errors
     /// If the disk is full or fails, or the machine stops.
-    pub fn page_out(&self, is_urgent: bool) -> Result<u64, PoolError> {
+    pub fn page_out(&self, cause: PageOutCause) -> Result<u64, PoolError> {
         // The copier of a freeze reads the page file.
-        let Some(turn) = self.last.try_turn().filter(|_| self.image().is_some() && !self.is_disk_busy()) else { return Ok(0) };
+        let turn = if cause == PageOutCause::Request { Some(self.last.take_turn()) } else { self.last.try_turn() };
+        let Some(turn) = turn.filter(|_| self.image().is_some() && !self.is_disk_busy()) else { return Ok(0) };
 
+        let is_urgent = cause.is_urgent();
         let freed_bytes = self.page_out_private(&turn, is_urgent)?;
         if freed_bytes > u64::from(PAGE_OUT_EXTENTS) * EXTENT_SIZE / 4 {
             return Ok(freed_bytes);

@@ -11,7 +11,7 @@ use vm::harness::{class, host, new_id, seed};
 use vm::host_image::{Local, PublishError};
 use vm::image::{Image, Nonce, Policy, resident_bytes};
 use vm::jail::{Jail, Mechanism};
-use vm::pool::{ForkOptions, Jailed, Settings};
+use vm::pool::{ForkOptions, Jailed, PageOutCause, Settings};
 use vm::probe::{self, Command};
 use vm::worker::testing::TestCommand;
 use vm::{HostImage, PageSource, Pool, Watched};
@@ -169,12 +169,30 @@ fn layers_count_towards_their_last_user_who_can_page_them_out() {
 
     drop(image);
     assert!(parent.measure().unwrap().0 >= HEAP_BYTES);
-    while parent.page_out(true).unwrap() >= MIB {}
+    while parent.page_out(PageOutCause::Shortage).unwrap() >= MIB {}
     assert!(parent.measure().unwrap().0 < HEAP_BYTES / 2 && parent.paged_out_bytes() >= HEAP_BYTES);
 
     check(&fork(&pool, &freeze(&parent), 1)[0], HEAP_PAGES, 8);
     assert_eq!(parent.paged_out_bytes(), 0, "the image has replaced the page file");
     check(&parent, HEAP_PAGES, 8);
+}
+
+#[test]
+fn requested_page_out_waits_for_a_freeze() {
+    let pool = pool();
+    if !is_supported(pool.host().can_start_early()) {
+        return;
+    }
+    let parent = filled_machine(&pool);
+
+    let held = vm::failpoint::hold("freeze.copy");
+    let _image = parent.freeze().unwrap().image;
+    fill(&parent, 0, HEAP_PAGES / 4, 9);
+    assert_eq!(parent.page_out(PageOutCause::Shortage).unwrap(), 0, "the copy is still in progress");
+
+    drop(held);
+    assert!(parent.page_out(PageOutCause::Request).unwrap() >= HEAP_BYTES / 4);
+    check(&parent, HEAP_PAGES / 4, 9);
 }
 
 #[test]

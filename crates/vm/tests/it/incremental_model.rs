@@ -12,7 +12,7 @@ use vm::harness::{class, count, held, host, seed};
 use vm::image::{Image, Policy};
 use vm::jail::{Jail, Mechanism};
 use vm::planted::Bug;
-use vm::pool::{Jailed, Settings};
+use vm::pool::{Jailed, PageOutCause, Settings};
 use vm::probe::{self, Command};
 use vm::worker::testing::TestCommand;
 
@@ -148,7 +148,7 @@ impl Run {
 
     fn page_out(&mut self, at: usize) {
         // Paging out releases layers, which is a rebase, and so may hit the failpoint that was meant for the next freeze.
-        if let Err(error) = self.machines[at].jailed.page_out(true) {
+        if let Err(error) = self.machines[at].jailed.page_out(PageOutCause::Shortage) {
             assert!(error.to_string().contains("reading the pagemap failed: Cannot allocate memory"), "{error}");
         }
     }
