@@ -6,6 +6,7 @@ use types::{EXTENT_PAGES, EXTENT_SIZE, ExtentIndex, PAGE_SIZE, PageIndex};
 
 use super::HostImage;
 use crate::memfd;
+use crate::page_set::{PageSet, bit_runs};
 
 impl HostImage {
     /// Frees the memory of `extents`, which can be fetched again later. Skips extents in which a child has a private page.
@@ -60,24 +61,28 @@ impl HostImage {
             return freed;
         };
         for (region, (of, ranges)) in self.regions.iter().zip(private).enumerate() {
-            for mut pages in ranges {
-                while !pages.is_empty() {
-                    let (first, extent) = (pages.start, PageIndex(pages.start).extent());
-                    pages.start = pages.end.min((u64::from(extent.0) + 1) * EXTENT_PAGES);
-                    let count = pages.start - first;
-                    let mask = u16::MAX >> (EXTENT_PAGES - count) << (first % EXTENT_PAGES) & of.presence.pages(extent);
-                    if mask == 0 {
-                        continue;
-                    }
-                    if freed.last() != Some(&(region, extent)) {
-                        if freed.len() == extents_max {
-                            return freed;
-                        }
-                        freed.push((region, extent));
-                    }
-                    of.presence.remove(extent, mask);
-                    if memfd::punch(of.layer.memfd(), first * PAGE_SIZE, count * PAGE_SIZE).is_err() {
-                        of.presence.add(extent, mask);
+            let mut pages = PageSet::default();
+            for range in ranges {
+                pages.insert(range);
+            }
+
+            // On KVM, a read also leaves a single private page. The next freeze compares it with the image's copy.
+            for (extent, mask) in pages.extents().filter(|(_, mask)| !mask.is_power_of_two()) {
+                let mask = mask & of.presence.pages(extent);
+                if mask == 0 {
+                    continue;
+                }
+                if freed.len() == extents_max {
+                    return freed;
+                }
+                freed.push((region, extent));
+
+                for run in bit_runs(mask.into()) {
+                    let run_mask = u16::MAX >> (EXTENT_PAGES - (run.end - run.start)) << run.start;
+                    let offset = extent.byte_offset() + run.start * PAGE_SIZE;
+                    of.presence.remove(extent, run_mask);
+                    if memfd::punch(of.layer.memfd(), offset, (run.end - run.start) * PAGE_SIZE).is_err() {
+                        of.presence.add(extent, run_mask);
                     }
                 }
             }

@@ -108,6 +108,11 @@ impl ImageRegion {
         self.runs_with_layers().filter(|(_, layer)| is_top(layer)).map(|(run, _)| run.extents()).collect()
     }
 
+    /// Returns the extents in layers that are not whole yet.
+    pub(crate) fn arriving_extents(&self) -> Vec<Range<u32>> {
+        self.runs_with_layers().filter(|(_, layer)| !layer.is_whole()).map(|(run, _)| run.extents()).collect()
+    }
+
     /// Number of extents in a window.
     pub(super) fn window_extents(&self) -> u32 {
         self.map.extent_count().div_ceil(WINDOWS).max(WINDOW_EXTENTS_MIN)

@@ -13,6 +13,7 @@ use types::extents::ZERO_RUN_EXTENTS;
 use types::{EXTENT_PAGES, GuestAddress, HostAddress, PAGE_SIZE, RegionKind};
 
 use super::Machine;
+use super::freeze::CopyOrder;
 use crate::host::Host;
 use crate::image::changes::Changes;
 use crate::page_set::{PageSet, coarsen};
@@ -23,10 +24,11 @@ const PROTECTED_RANGES_MAX: usize = 256;
 
 impl Machine {
     /// Returns the changes of a region for a freeze. They stay pending until [`Machine::confirm_freeze`]. The machine must be
-    /// paused. If `is_tracked`, the kernel may be asked to report later writes to the pages.
-    pub(super) fn take_changes(&mut self, host: &Host, region: usize, is_tracked: bool) -> io::Result<Changes> {
+    /// paused.
+    pub(super) fn take_changes(&mut self, host: &Host, region: usize, order: CopyOrder<'_>) -> io::Result<Changes> {
         let all = self.pages_of_region(region);
-        let written = self.written_pages(host, region, all.clone())?;
+        let mut written = self.written_pages(host, region, all.clone())?;
+        self.free_unchanged(region, &mut written, order.arriving.get(region).map_or(&[], Vec::as_slice))?;
         let freed = self.freed_pages(region, all.clone()).into_iter().filter_map(long_extent_range).collect();
 
         // Record the pages before their other traces are removed.
@@ -35,7 +37,7 @@ impl Machine {
             self.pending[region].remove(crate::SPARED_PAGES..all.end);
         }
         self.mapped.lock().forget(self.guest_pages(region, &all));
-        if is_tracked {
+        if order.is_tracked {
             for pages in coarsen(written.ranges(), PROTECTED_RANGES_MAX) {
                 let (start, bytes) = self.host_range(region, &pages);
                 pagemap::protect_written(&host.pagemap, start, bytes)?;

@@ -106,6 +106,8 @@ pub(crate) struct CopyOrder<'a> {
     pub(crate) may_fork: bool,
     /// Whether a userfaultfd tracks writes to some of the machine's memory.
     pub(crate) is_tracked: bool,
+    /// For each region, the extents of the last image that are in a layer which is still arriving.
+    pub(crate) arriving: &'a [Vec<Range<u32>>],
 }
 
 /// A freeze in progress: the state is captured and the machine runs again while the image is being completed.
@@ -175,7 +177,7 @@ impl Machine {
         let layers = memfd::new_layers(self.class).map_err(step("memfd_create"))?;
         let (copier, [messages, lifeline]) = CopierLink::new(self.class.memory()).map_err(step("creating a socket"))?;
         let sockets = Sockets { messages: messages.as_fd(), lifeline: lifeline.as_fd() };
-        let order = CopyOrder { layers: &layers, sockets, may_fork: true, is_tracked: false };
+        let order = CopyOrder { layers: &layers, sockets, may_fork: true, is_tracked: false, arriving: &[] };
         let Captured { state, changes, mut report, .. } = self.capture_changes(host, order)?;
         let began_copy = Instant::now();
         report.dirty_pages = changes.iter().map(|changes| changes.written.len()).sum();
@@ -246,7 +248,7 @@ impl Machine {
         let (state, disk_mark) = pause.capture(self)?;
 
         let changes: io::Result<Vec<Changes>> =
-            (0..order.layers.len()).map(|region| self.take_changes(host, region, order.is_tracked)).collect();
+            (0..order.layers.len()).map(|region| self.take_changes(host, region, order)).collect();
         let changes = changes.map_err(step("reading the pagemap"))?;
         pause.report.scan = pause.lap();
 

@@ -80,7 +80,7 @@ impl Jailed {
     }
 
     fn freeze_first_parent(&self, turn: &Turn, cpu: ImageCpu) -> Result<Frozen, PoolError> {
-        let request = ToWorker::Freeze { may_fork: false, is_tracked: false };
+        let request = ToWorker::Freeze { may_fork: false, is_tracked: false, arriving: Vec::new() };
         let Checked { state, maps, identity_page, disk, report, .. } = self.request_freeze(&request, &[])?;
         let regions = self.class().regions();
         if maps.len() != regions.len() {
@@ -162,9 +162,10 @@ impl Jailed {
         let changes_file = memfd::create("farfork-changes", Changes::encoded_size_max(self.class())).map_err(no_memfd)?;
 
         let is_tracked = self.worker.tracker().is_some_and(|tracker| tracker.is_tracking());
+        let arriving = rest.previous.iter().map(ImageRegion::arriving_extents).collect();
         let mut descriptors = vec![sockets[0].as_fd(), sockets[1].as_fd(), changes_file.as_fd()];
         descriptors.extend(layers.iter().map(AsFd::as_fd));
-        let checked = self.request_freeze(&ToWorker::Freeze { may_fork, is_tracked }, &descriptors);
+        let checked = self.request_freeze(&ToWorker::Freeze { may_fork, is_tracked, arriving }, &descriptors);
         // Only the copier may keep these ends open.
         drop(sockets);
 

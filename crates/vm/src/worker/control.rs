@@ -249,8 +249,8 @@ impl Control {
             }
         };
         match message {
-            ToWorker::Freeze { may_fork, is_tracked } => {
-                let frozen = self.freeze(descriptors, may_fork, is_tracked);
+            ToWorker::Freeze { may_fork, is_tracked, arriving } => {
+                let frozen = self.freeze(descriptors, may_fork, is_tracked, &arriving);
                 let is_frozen = frozen.is_ok();
                 self.send(&frozen.map_or_else(FromWorker::NotFrozen, |frozen| FromWorker::Frozen(Box::new(frozen))));
                 return is_frozen;
@@ -396,7 +396,13 @@ impl Control {
         }
     }
 
-    fn freeze(&mut self, descriptors: Vec<OwnedFd>, may_fork: bool, is_tracked: bool) -> Result<WireFrozen, Failure> {
+    fn freeze(
+        &mut self,
+        descriptors: Vec<OwnedFd>,
+        may_fork: bool,
+        is_tracked: bool,
+        arriving: &[Vec<Range<u32>>],
+    ) -> Result<WireFrozen, Failure> {
         if self.machine.image().is_none() {
             let captured = self.machine.capture_first_parent().map_err(|error| freeze_failure(&error))?;
             return Ok(self.report_of(captured, 0));
@@ -408,7 +414,7 @@ impl Control {
             expected.ok_or_else(|| super::failure("receiving the new layers", &rustix::io::Errno::MFILE.into()))?;
 
         let sockets = Sockets { messages: messages.as_fd(), lifeline: lifeline.as_fd() };
-        let order = CopyOrder { layers, sockets, may_fork, is_tracked };
+        let order = CopyOrder { layers, sockets, may_fork, is_tracked, arriving };
         let captured = self.machine.capture_changes(&self.host, order).map_err(|error| freeze_failure(&error))?;
         let changes = Changes::encode(&captured.changes);
         changes_file.write_all_at(&changes, 0).map_err(|error| super::failure("writing the list of changes", &error))?;

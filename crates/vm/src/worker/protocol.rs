@@ -161,6 +161,8 @@ pub enum ToWorker {
         may_fork: bool,
         /// Whether a userfaultfd tracks writes to some of the machine's memory.
         is_tracked: bool,
+        /// For each region, the extents of the last image that are in a layer which is still arriving.
+        arriving: Vec<Vec<Range<u32>>>,
     },
     /// Pause the guest.
     Pause,

@@ -349,6 +349,39 @@ fn freezes_are_incremental_while_memory_is_arriving() {
 }
 
 #[test]
+fn unchanged_private_pages_of_arriving_memory_are_not_frozen() {
+    let pool = pool();
+    let pager = Pager::of(&image(&pool, class(MIB, 1), PAGES));
+    let (host_image, image) = pager.open(&pool);
+    let child = fork(&pool, &image, 1).remove(0);
+
+    // Writing the same content leaves what a read leaves on KVM. Every tenth page really changes.
+    let pages = || (0..100).map(|number| (number, types::PageIndex(probe::first_work_page().0 + 16 * number)));
+    let epoch_of = |number: u64| if number.is_multiple_of(10) { 8 } else { 7 };
+    for (number, first) in pages() {
+        child.call(0, Command::Fill { first, count: 1, epoch: epoch_of(number) }).unwrap();
+    }
+    assert!(host_image.free_overwritten(usize::MAX).len() < 20, "the freeze needs the pages beneath");
+
+    let first = child.freeze().unwrap();
+    assert!((10..60).contains(&first.report.dirty_pages), "{:?}", first.report);
+
+    // A page that was freed is found again once it changes.
+    let late = types::PageIndex(probe::first_work_page().0 + 16 * 5);
+    child.call(0, Command::Fill { first: late, count: 1, epoch: 9 }).unwrap();
+    let second = child.freeze().unwrap();
+    assert!(second.report.dirty_pages < 50, "{:?}", second.report);
+
+    let branch = fork(&pool, &second.image, 1).remove(0);
+    for (number, first) in pages() {
+        let epoch = if first == late { 9 } else { epoch_of(number) };
+        for machine in [&child, &branch] {
+            assert_eq!(machine.call(0, Command::Verify { first, count: 1, epoch }).unwrap()[0], 0, "page {number}");
+        }
+    }
+}
+
+#[test]
 fn scattered_changes_are_verified_and_applied_to_their_base() {
     let pool = pool();
     if !pool.policy().allows_loose_pages {
