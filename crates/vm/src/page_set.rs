@@ -24,6 +24,10 @@ impl PageSet {
         self.len
     }
 
+    pub(crate) fn contains(&self, page: u64) -> bool {
+        self.words.get(&(page / WORD_PAGES)).is_some_and(|word| word & (1 << (page % WORD_PAGES)) != 0)
+    }
+
     pub(crate) fn insert(&mut self, pages: Range<u64>) {
         for position in words_of(&pages) {
             let word = self.words.entry(position).or_default();

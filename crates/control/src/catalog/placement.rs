@@ -232,7 +232,8 @@ impl Catalog<'_> {
         }
 
         // A node with a related image stores and receives only the difference. Rendezvous hashing by family usually finds the same
-        // nodes before the first copy is complete, but any change to an image may change its family.
+        // nodes before the first copy is complete, but any change to an image may change its family. If the related holders change
+        // during a copy, a second node may make one too, which is trimmed later.
         let related = if self.prefers_related { self.state.images.holders_of_related(&named.key()) } else { BTreeSet::new() };
         let family = image.facts.sketch().map_or_else(|| named.digest.to_string(), |sketch| sketch.family().to_string());
 

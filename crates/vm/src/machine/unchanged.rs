@@ -52,13 +52,10 @@ impl Machine {
         let singles = written.extents().filter(|(extent, mask)| mask.is_power_of_two() && is_arriving(extent.0));
         let pages = singles.map(|(extent, mask)| u64::from(extent.0) * EXTENT_PAGES + u64::from(mask.trailing_zeros()));
 
-        // The disk cache or the page file may be mapped beneath these.
+        // The page file may be mapped beneath a pending page.
         let mapped = self.mapped.lock();
-        let is_remapped = |page: u64| {
-            let is_pending = self.pending[region].ranges_within(page..page + 1).next().is_some();
-            is_pending || !mapped.within(&self.guest_pages(region, &(page..page + 1))).is_empty()
-        };
-        pages.filter(|page| !is_remapped(*page)).collect()
+        let first_page = self.guest_address(region, 0).0 / PAGE_SIZE;
+        pages.filter(|page| !self.pending[region].contains(*page) && !mapped.was_mapped(first_page + page)).collect()
     }
 }
 

@@ -29,7 +29,7 @@ pub enum PageOutCause {
     Idle,
     /// Memory is short, so those extents go too.
     Shortage,
-    /// Like a shortage, but a user has asked for it. So it waits for a freeze or rebase, instead of leaving the machine alone.
+    /// Like a shortage, but a user has asked for it. So it waits for a freeze, a rebase or the disk, instead of leaving the machine alone.
     Request,
 }
 
@@ -181,8 +181,11 @@ impl Jailed {
     /// If the disk is full or fails, or the machine stops.
     pub fn page_out(&self, cause: PageOutCause) -> Result<u64, PoolError> {
         // The copier of a freeze reads the page file.
-        let turn = if cause == PageOutCause::Request { Some(self.last.take_turn()) } else { self.last.try_turn() };
-        let Some(turn) = turn.filter(|_| self.image().is_some() && !self.is_disk_busy()) else { return Ok(0) };
+        let turn = match cause {
+            PageOutCause::Request => Some(self.last.take_turn()),
+            PageOutCause::Idle | PageOutCause::Shortage => self.last.try_turn().filter(|_| !self.is_disk_busy()),
+        };
+        let Some(turn) = turn.filter(|_| self.image().is_some()) else { return Ok(0) };
 
         let is_urgent = cause.is_urgent();
         let freed_bytes = self.page_out_private(&turn, is_urgent)?;

@@ -12,9 +12,11 @@ use vm::harness::{class, count, held, seed};
 use vm::host_image::{Delta, EXTENT_LEN, Local, PublishError};
 use vm::image::manifest::Content;
 use vm::image::{Image, Policy};
+use vm::jail::{Jail, Mechanism};
 use vm::machine::Ended;
 use vm::pool::Jailed;
 use vm::probe::{self, Command, Fault};
+use vm::worker::testing::TestCommand;
 use vm::{HostImage, PageSource, Pool, Watched};
 
 use crate::workers::{check, fork, image, pool, who};
@@ -379,6 +381,29 @@ fn unchanged_private_pages_of_arriving_memory_are_not_frozen() {
             assert_eq!(machine.call(0, Command::Verify { first, count: 1, epoch }).unwrap()[0], 0, "page {number}");
         }
     }
+}
+
+#[test]
+fn pages_are_not_compared_with_a_disk_cache_beneath_them() {
+    // The test maps and frees pages on a thread whose filter would forbid it.
+    let jail = Jail::without([Mechanism::Seccomp]);
+    let pool = Pool::open(vm::harness::host(), vm::pool::Settings { jail, ..crate::workers::settings() }).unwrap();
+    let pager = Pager::of(&image(&pool, class(MIB, 1), PAGES));
+    let (_host_image, image) = pager.open(&pool);
+    let child = fork(&pool, &image, 1).remove(0);
+
+    let first = types::PageIndex((probe::first_work_page().0 + 64).next_multiple_of(16));
+    let cache = tempfile::tempfile().unwrap();
+    cache.set_len(types::EXTENT_SIZE).unwrap();
+    assert_eq!(child.request_for_test(TestCommand::MapFile(first.0..first.0 + 16), &[cache.as_fd()]).unwrap(), 0);
+    assert_eq!(child.request_for_test(TestCommand::Free(first.0..first.0 + 16), &[]).unwrap(), 0);
+
+    // The guest reuses a page, and writes what the cache has there.
+    child.call(0, Command::TouchWrite { first, count: 1, stride: 1, shuffle: false, value: 0 }).unwrap();
+
+    let branch = fork(&pool, &child.freeze().unwrap().image, 1).remove(0);
+    let checksum = |machine: &Jailed| machine.call(0, Command::Checksum { first, count: 1 }).unwrap()[0];
+    assert_eq!(checksum(&branch), checksum(&child));
 }
 
 #[test]

@@ -21,6 +21,8 @@ const RUN_PAGES_MIN: u64 = 2;
 pub(crate) struct MappedPages {
     /// The pages that were mapped from the disk cache since the last freeze.
     in_use: PageSet,
+    /// The pages that were ever mapped from it. The cache stays beneath them when the guest frees them.
+    ever_used: PageSet,
     /// The pages that the guest has reported as free. It may have written some of them since.
     pub(crate) freed: PageSet,
     /// The pages at which a mapping begins or ends. They remain when the guest frees the pages.
@@ -41,6 +43,7 @@ impl MappedPages {
             map_file(ram, GuestAddress(run.start * PAGE_SIZE), bytes, cache, offset)?;
             offset += bytes;
             self.in_use.insert(run.clone());
+            self.ever_used.insert(run.clone());
             self.splits.remove(run.clone());
             self.splits.insert(run.start..run.start + 1);
             self.splits.insert(run.end..run.end + 1);
@@ -61,6 +64,11 @@ impl MappedPages {
     /// Forgets that pages are mapped from the disk cache, once a freeze has taken note of them.
     pub(crate) fn forget(&mut self, pages: Range<u64>) {
         self.in_use.remove(pages);
+    }
+
+    /// Whether the disk cache may be mapped beneath a page.
+    pub(crate) fn was_mapped(&self, page: u64) -> bool {
+        self.ever_used.contains(page)
     }
 
     /// Returns the mapped pages within a range, ascending and numbered from its start.
