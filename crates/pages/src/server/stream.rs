@@ -29,7 +29,7 @@ const RESPONSE_HOLD_BYTES: usize = Kind::Response.body_max();
 
 /// Number of streamed extents that are read before they are sent. No child waits for them, and sending several at once fills
 /// more packets and needs fewer system calls. A demand may wait for this many reads of each stream request.
-const STREAMED_AT_ONCE: usize = 4;
+const STREAMED_AT_ONCE: usize = 8;
 
 /// A stream, with everything needed to respond on it.
 pub(crate) struct Exchange {

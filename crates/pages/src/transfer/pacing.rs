@@ -117,7 +117,7 @@ impl Pace {
     /// overlap. With a large window the fraction is smaller, because all extents of a batch enter the network's queue at once.
     pub(super) fn batch(&self) -> u64 {
         let window = self.usable_window_bytes() / EXTENT_SIZE;
-        let usual = if self.is_bursting { 8 } else { 4 };
+        let usual = if self.is_bursting { BATCH_MAX } else { 4 };
         (window / 2).min((window / 8).max(usual)).clamp(1, BATCH_MAX)
     }
 

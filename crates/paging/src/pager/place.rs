@@ -16,8 +16,10 @@ use super::base::Originals;
 use super::fetch::Fetch;
 use super::request::apply_patch;
 
-/// Number of extents that a thread gets at once. Fewer are not worth waking it.
-const BATCH: usize = 8;
+/// Number of extents that a thread gets at once.
+const BATCH: usize = 16;
+/// Requests for fewer extents are not worth waking a thread.
+const REQUEST_EXTENTS_MIN: usize = 8;
 /// Maximum time that a batch waits for a thread. The pager's thread then places it, so that a stalled disk stops the requests
 /// instead of filling the memory with responses.
 const THREAD_TIMEOUT: Duration = Duration::from_millis(500);
@@ -79,7 +81,7 @@ impl Fetch {
 
         // A limit on resident memory is enforced after each extent, which only the pager's thread can do.
         let is_limited = self.shared.settings.host_image_bytes.is_some();
-        urgency != Urgency::Demand && (has_disk || (extents.len() >= BATCH && !is_limited))
+        urgency != Urgency::Demand && (has_disk || (extents.len() >= REQUEST_EXTENTS_MIN && !is_limited))
     }
 
     /// Publishes extents on a blocking thread, and reports them. Returns those that were not published.
