@@ -30,6 +30,8 @@ IDLE_TIMEOUT_S = 60
 IDLE_WINDOW_S = 0.25
 # The share of one CPU that heartbeats and idle guests may use.
 IDLE_LOAD = 0.15
+# A first branch briefly holds the heap twice, beside the template and the control.
+SHARE_PER_GUEST_RAM = 3
 # The series of each count. The source's `served` would count a whole extent for a patch, so the receivers count the traffic.
 COUNTERS = {
     "copied_bytes": ["farfork_memory_copied_bytes_total"],
@@ -212,7 +214,7 @@ def start(options: Options, guest: Guest) -> Iterator[Cluster]:
         program = Program(options, Path(directory).absolute())
         data = program.directory / "up"
         flags = ["--nodes", str(len(NODES)), "--cpu", options.cpu, "--no-namespaces", "--no-guest-network"]
-        nodes = json.loads(program.run("up", "--data", data, *flags, "--output", "json"))["nodes"]
+        nodes = json.loads(program.run("up", "--data", data, "--output", "json", *flags, *node_flags(guest)))["nodes"]
 
         try:
             provide_template(program, nodes[0]["socket"], guest)
@@ -226,6 +228,14 @@ def start(options: Options, guest: Guest) -> Iterator[Cluster]:
             raise
         finally:
             program.run("down", "--data", data)
+
+
+def node_flags(guest: Guest) -> list[str]:
+    """Lets each node use most of the host's memory, if its usual share is too small for a first branch of the guest."""
+    host_mib = host.sum_sizes("/proc/meminfo", ["MemTotal"]) >> 20
+    if SHARE_PER_GUEST_RAM * guest.ram_mib <= host_mib // len(NODES):
+        return []
+    return ["--", f"--machine-memory={host_mib * 9 // 10}MiB"]
 
 
 def wait_for(subject: str, has_arrived: Callable[[], bool]) -> None:
