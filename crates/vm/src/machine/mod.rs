@@ -7,8 +7,8 @@ pub(crate) mod monitor;
 mod page_out;
 pub(crate) mod rebase;
 mod suspend;
-pub(crate) mod unchanged;
-mod vcpu;
+mod unchanged;
+pub(crate) mod vcpu;
 
 use std::fs::File;
 use std::num::NonZeroU64;

@@ -29,7 +29,7 @@ pub enum PageOutCause {
     Idle,
     /// Memory is short, so those extents go too.
     Shortage,
-    /// Like a shortage, but a user has asked for it. So it waits for a freeze, a rebase or the disk, instead of leaving the machine alone.
+    /// Like a shortage, but a user has asked for it. So it waits for a freeze, a rebase or the disk.
     Request,
 }
 
