@@ -66,6 +66,9 @@ pub(in crate::cli) fn down(arguments: &DownArguments, output: Output) -> Result<
         let RunningNodes { killing, preserving } = RunningNodes::find(&state, &directory)?;
         answer.killed_machines = count_machines(&killing);
 
+        // A node keeps the losses of its last stop until it has told the voters. If they cannot be read, all losses count.
+        let earlier_losses = losses_of(&preserving).unwrap_or_default();
+
         let Stopped { names, killed } = state.stop(&directory, |_| true)?;
         answer.stopped = names.iter().map(ToString::to_string).collect();
         answer.killed = killed.iter().map(ToString::to_string).collect();
@@ -80,9 +83,8 @@ pub(in crate::cli) fn down(arguments: &DownArguments, output: Output) -> Result<
         }
 
         if !arguments.purge {
-            for NodePaths { data, .. } in &preserving {
-                answer.lost_machines.extend(lost_at_last_stop(data).map_err(|error| UpError::io(data, error))?);
-            }
+            answer.lost_machines = losses_of(&preserving)?;
+            answer.lost_machines.retain(|machine| !earlier_losses.iter().any(|earlier| is_same_loss(earlier, machine)));
         }
     }
 
@@ -94,6 +96,21 @@ pub(in crate::cli) fn down(arguments: &DownArguments, output: Output) -> Result<
 
     let is_orderly = answer.killed.is_empty() && answer.lost_machines.is_empty();
     Ok(if is_orderly || answer.is_purged { types::ExitCode::Ok } else { types::ExitCode::Partial }.into())
+}
+
+/// Returns the machines that these nodes have recorded as lost in a stop.
+fn losses_of(nodes: &[NodePaths]) -> Result<Vec<Machine>, UpError> {
+    let mut lost = Vec::new();
+    for NodePaths { data, .. } in nodes {
+        lost.extend(lost_at_last_stop(data).map_err(|error| UpError::io(data, error))?);
+    }
+    Ok(lost)
+}
+
+/// A stop that is in progress also lists the machines that it may yet lose, but renews their times at its end.
+fn is_same_loss(one: &Machine, other: &Machine) -> bool {
+    let time_of = |machine: &Machine| machine.ended.as_ref().map(|ended| ended.unix_ms);
+    one.id == other.id && time_of(one) == time_of(other)
 }
 
 /// The running nodes, by their `--on-stop`.

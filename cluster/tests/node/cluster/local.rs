@@ -241,6 +241,8 @@ fn down_reports_the_machines_that_it_kills_or_loses() {
     assert_eq!(local.json(&["down"])["killed_machines"], 2);
 
     // The first store has no room for a machine.
+    let note = local.path().join("node-1/data/store/NOTES/stop-report-1.lost.json");
+    let mut first_loss = Vec::new();
     for (store_limit, code, lost) in [("1KiB", 5, 1), ("1GiB", 0, 0)] {
         let mut up = local.command(&["up"]);
         up.env("FARFORK_ON_STOP", "preserve").args(["--", "--store-limit", store_limit]);
@@ -255,7 +257,16 @@ fn down_reports_the_machines_that_it_kills_or_loses() {
         assert_eq!(said.code, Some(code), "{said:?}");
         let report: Value = serde_json::from_str(&said.out).unwrap();
         assert!(report["killed_machines"] == 0 && ids(&report["lost_machines"]).len() == lost, "{report}");
+        if lost > 0 {
+            first_loss = std::fs::read(&note).unwrap();
+        }
     }
+
+    // A node that stops right after its start still has the report of an earlier stop.
+    assert!(local.command(&["up"]).env("FARFORK_ON_STOP", "preserve").output().unwrap().status.success());
+    eventually("the node has passed on its report", || !note.exists());
+    std::fs::write(&note, first_loss).unwrap();
+    assert_eq!(ids(&local.json(&["down"])["lost_machines"]).len(), 0);
 }
 
 #[test]
