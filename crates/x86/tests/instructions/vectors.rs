@@ -12,6 +12,9 @@ use crate::host::{count, seed};
 use crate::interpreted::Interpreted;
 use crate::machine::native::{BATCH, Case, Native, Outcome, Page};
 
+/// The end of the lower half of the address space.
+const CANONICAL_END: u64 = 1 << 47;
+
 fn is_wanted(instruction: &Instruction) -> bool {
     use CpuidFeature::{FPU, FPU287, FPU387, FXSR, MMX, SSE, SSE2, SSE3, SSE4_1, SSE4_2, SSSE3};
     let features = [FPU, FPU287, FPU387, FXSR, MMX, SSE, SSE2, SSE3, SSE4_1, SSE4_2, SSSE3];
@@ -163,6 +166,14 @@ fn difference(instruction: &Instruction, case: &Case, expected: &Outcome, found:
         return (!matches!(found.vector, 1 | 13 | 14 | 16))
             .then(|| format!("vector is {}, not {}", found.vector, expected.vector));
     }
+    // A large operand may begin in the last canonical page, which is not mapped. The order of its two faults is not specified.
+    let size = instruction.memory_size().size() as u64;
+    let ends_non_canonical =
+        size > 8 && expected.vector == 14 && (CANONICAL_END - size + 1..CANONICAL_END).contains(&expected.cr2);
+    if ends_non_canonical && matches!(found.vector, 12 | 13) && found.rip == expected.rip {
+        return None;
+    }
+
     let vectors = [expected, found].map(|outcome| (outcome.vector, outcome.rip, outcome.cr2));
     if (expected.vector, expected.rip) != (found.vector, found.rip) {
         return Some(format!("vector, RIP, CR2 are {:x?}, not {:x?}; {}", vectors[1], vectors[0], heads()));
