@@ -107,7 +107,8 @@ fn losses_of(nodes: &[NodePaths]) -> Result<Vec<Machine>, UpError> {
     Ok(lost)
 }
 
-/// A stop that is in progress also lists the machines that it may yet lose, but renews their times at its end.
+/// Returns whether two records are of the same loss. The ID is not enough: a stop that is in progress lists the machines that it may
+/// yet lose, and gives them new times at its end.
 fn is_same_loss(one: &Machine, other: &Machine) -> bool {
     let time_of = |machine: &Machine| machine.ended.as_ref().map(|ended| ended.unix_ms);
     one.id == other.id && time_of(one) == time_of(other)

@@ -52,7 +52,8 @@ impl HostImage {
     }
 
     /// Frees the pages of which the only child has private copies, in at most `extents_max` extents. Returns the region and index
-    /// of those extents, which count as absent until they are read again. Does nothing unless there is exactly one child.
+    /// of those extents, which count as absent until they are read again. Skips extents with a single private page, and does
+    /// nothing unless there is exactly one child.
     #[must_use]
     pub fn free_overwritten(&self, extents_max: usize) -> Vec<(usize, ExtentIndex)> {
         let (aliases, mut freed) = (self.lock_aliases(), Vec::new());
