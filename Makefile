@@ -45,6 +45,7 @@ MIRRORS ?=
 TERMINAL_BENCH_ARGS ?=
 BENCH_ARGS ?=
 BRANCHES_ARGS ?=
+PROGRAMS_ARGS ?=
 CHAOS_ARGS ?=
 PROGRESS := ./deploy/progress.sh
 # Installing mostly waits for downloads, so it runs beside the compiler.
@@ -56,7 +57,7 @@ CARGO_HOME ?= $(HOME)/.cargo
 export PATH := $(CARGO_HOME)/bin:$(NODE_BIN):$(PATH):/usr/sbin:/sbin
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-guest demo-program check test test-integrations test-all test-inputs test-programs integration-inputs integration-programs setup-test setup-lint test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build client wheel guest sandboxes package image release check-chart test-kubernetes test-release bench bench-branches chaos soak terminal-bench verify lint lint-builds fix audit fuzz
+.PHONY: help demo demo-guest demo-program check test test-integrations test-all test-inputs test-programs integration-inputs integration-programs setup-test setup-lint test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build client wheel guest sandboxes package image release check-chart test-kubernetes test-release bench bench-branches bench-programs chaos soak terminal-bench verify lint lint-builds fix audit fuzz
 
 help: ## print this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 14
@@ -248,6 +249,11 @@ bench-branches: build guest sandboxes ## measure branches and checkpoints of mac
 	@mkdir -p target/bench
 	PYTHONPATH=python:bench python3 -m branches --farfork "$${CARGO_TARGET_DIR:-target}/release/farfork" \
 		--json target/bench/branches.json $(BRANCHES_ARGS)
+
+bench-programs: build guest sandboxes ## measure real programs on the software CPU, beside the host and QEMU, into target/bench; needs root (PROGRAMS_ARGS="--rows loop,pip")
+	@mkdir -p target/bench
+	PYTHONPATH=python:bench python3 -m programs --farfork "$${CARGO_TARGET_DIR:-target}/release/farfork" \
+		--raw target/bench/programs.json $(PROGRAMS_ARGS)
 
 chaos: setup-build guest ## start a test cluster, inject rounds of faults, and check that nothing is lost (CHAOS_ARGS="--rounds 100 --seed 7"; docs/chaos.md)
 	@$(PROGRESS) "compiling farfork-chaos" cargo build --profile quick --package farfork --package farfork-chaos --features farfork/testing

@@ -1,4 +1,4 @@
-"""A temporary cluster of three nodes on the loopback interface, with one template."""
+"""A temporary cluster on the loopback interface, with one template."""
 
 import contextlib
 import hashlib
@@ -10,7 +10,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
@@ -19,7 +19,7 @@ from farfork import Client, Machine
 from farfork._http import Node
 
 from . import host
-from .options import Options
+from .options import Setup
 
 NODES = ("node-1", "node-2", "node-3")
 NEAR, FAR = NODES[:2]
@@ -49,6 +49,11 @@ class Guest:
     file: str
     ram_mib: int
     main: str | None = None
+    build_flags: tuple[str, ...] = ()
+    is_preset: bool = True
+    """Whether farfork knows `rootfs` by name. If not, `file` is an absolute path."""
+    tag: str = ""
+    """Separates kept templates that differ only in the program that built them."""
 
 
 SANDBOX = Guest("sandbox", "sandbox.tar", 1024)
@@ -61,7 +66,7 @@ def python_guest(ram_mib: int) -> Guest:
 class Program:
     """Runs the farfork under test, with all its files in one directory that the nodes' user owns."""
 
-    def __init__(self, options: Options, directory: Path) -> None:
+    def __init__(self, options: Setup, directory: Path) -> None:
         self.options = options
         self.directory = directory
         self.account = pwd.getpwnam(options.user) if options.user else None
@@ -117,7 +122,9 @@ class FreezeRecorder(Node):
 
 
 class Cluster:
-    def __init__(self, nodes: list[dict[str, Any]]) -> None:
+    def __init__(self, program: Program, nodes: list[dict[str, Any]]) -> None:
+        self.program = program
+        self.socket = str(nodes[0]["socket"])
         self.pids = [int(node["pid"]) for node in nodes]
         self.near_store = Path(nodes[0]["data"]) / "store"
         self.endpoints = [Node(node["socket"], None, None) for node in nodes]
@@ -153,7 +160,7 @@ class Cluster:
 
         def is_replicated() -> bool:
             objects = self.recorder.request("GET", "/v1/store/objects")["objects"]
-            return all(len(stored["nodes"]) >= stored["wanted_copies"] for stored in objects)
+            return all(len(stored["nodes"]) >= min(stored["wanted_copies"], len(self.pids)) for stored in objects)
 
         wait_for("the copies of stored images", is_replicated)
 
@@ -208,17 +215,20 @@ class Cluster:
 
 
 @contextlib.contextmanager
-def start(options: Options, guest: Guest) -> Iterator[Cluster]:
+def start(options: Setup, guest: Guest, node_count: int = len(NODES), extra_flags: Sequence[str] = ()) -> Iterator[Cluster]:
     """Starts a new cluster, so that the leftovers of one measurement are not freed during the next."""
     with tempfile.TemporaryDirectory(prefix="farfork-", dir=options.directory) as directory:
         program = Program(options, Path(directory).absolute())
         data = program.directory / "up"
-        flags = ["--nodes", str(len(NODES)), "--cpu", options.cpu, "--no-namespaces", "--no-guest-network"]
-        nodes = json.loads(program.run("up", "--data", data, "--output", "json", *flags, *node_flags(guest)))["nodes"]
+        flags = ["--nodes", str(node_count), "--cpu", options.cpu, "--no-namespaces"]
+        if not any(flag.startswith("--guest-network") for flag in extra_flags):
+            flags.append("--no-guest-network")
+        flags += ["--", *memory_flags(guest, node_count), *extra_flags]
+        nodes = json.loads(program.run("up", "--data", data, "--output", "json", *flags))["nodes"]
 
         try:
             provide_template(program, nodes[0]["socket"], guest)
-            cluster = Cluster(nodes)
+            cluster = Cluster(program, nodes)
             cluster.wait_for_copies()
             cluster.make_template_hot(NEAR)
             yield cluster
@@ -230,12 +240,12 @@ def start(options: Options, guest: Guest) -> Iterator[Cluster]:
             program.run("down", "--data", data)
 
 
-def node_flags(guest: Guest) -> list[str]:
+def memory_flags(guest: Guest, node_count: int) -> list[str]:
     """Lets each node use most of the host's memory, if its usual share is too small for a first branch of the guest."""
     host_mib = host.sum_sizes("/proc/meminfo", ["MemTotal"]) >> 20
-    if SHARE_PER_GUEST_RAM * guest.ram_mib <= host_mib // len(NODES):
+    if SHARE_PER_GUEST_RAM * guest.ram_mib <= host_mib // node_count:
         return []
-    return ["--", f"--machine-memory={host_mib * 9 // 10}MiB"]
+    return [f"--machine-memory={host_mib * 9 // 10}MiB"]
 
 
 def wait_for(subject: str, has_arrived: Callable[[], bool]) -> None:
@@ -251,14 +261,14 @@ def provide_template(program: Program, socket: str, guest: Guest) -> None:
     options = program.options
     assert options.templates
     files = [options.guests / name for name in ("vmlinux", "initrd", guest.file)]
-    inputs = repr([guest, options.cpu, *(file.resolve(strict=True) for file in files)])
+    inputs = repr([guest, options.cpu, *map(identify, files)])
     kept = options.templates / f"{guest.rootfs}-{guest.ram_mib}-{hashlib.sha256(inputs.encode()).hexdigest()[:12]}.img"
 
     if not kept.exists():
-        for file in files:
-            program.provide(file)
-        flags = ["--rootfs", guest.rootfs, "--ram", f"{guest.ram_mib}MiB", *(["--main", guest.main] if guest.main else [])]
-        program.run("--socket", socket, "template", "build", TEMPLATE, *flags)
+        provided = [program.provide(file) for file in files]
+        rootfs = guest.rootfs if guest.is_preset else str(provided[-1])
+        flags = ["--rootfs", rootfs, "--ram", f"{guest.ram_mib}MiB", *(["--main", guest.main] if guest.main else [])]
+        program.run("--socket", socket, "template", "build", TEMPLATE, *flags, *guest.build_flags)
 
         options.templates.mkdir(parents=True, exist_ok=True)
         with kept.with_suffix(".new").open("wb") as exported:
@@ -268,3 +278,9 @@ def provide_template(program: Program, socket: str, guest: Guest) -> None:
 
     with kept.open("rb") as exported:
         program.run("--socket", socket, "template", "import", TEMPLATE, "-", stdin=exported)
+
+
+def identify(file: Path) -> str:
+    """Returns a text that changes whenever a file is replaced or rewritten."""
+    status = file.stat()
+    return f"{file.resolve()} {status.st_size} {status.st_mtime_ns}"

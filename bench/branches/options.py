@@ -20,11 +20,24 @@ ROWS = {
     "X2": "a small machine, branched to other nodes",
 }
 CONTROL_HEAP_MIB = 16
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "farfork"
+GUESTS = Path(os.environ.get("FARFORK_GUESTS") or CACHE / "guest/current")
 
 
 @dataclass(frozen=True)
-class Options:
+class Setup:
+    """The options that are needed to start a cluster."""
+
     farfork: Path
+    cpu: str
+    user: str | None
+    guests: Path
+    templates: Path | None
+    directory: Path | None
+
+
+@dataclass(frozen=True)
+class Options(Setup):
     rows: list[str]
     heap_mib: int
     samples: int
@@ -33,11 +46,6 @@ class Options:
     steps: int
     operations: int
     only: str | None
-    cpu: str
-    user: str | None
-    guests: Path
-    templates: Path | None
-    directory: Path | None
     json: Path | None
 
     def wants(self, *rows: str) -> bool:
@@ -45,7 +53,6 @@ class Options:
 
 
 def parse() -> Options:
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     parser = argparse.ArgumentParser(
         prog="python3 -m branches",
         description="Measures branches and checkpoints of machines that have done work, on temporary local clusters.",
@@ -69,7 +76,7 @@ def parse() -> Options:
     add("--operations", type=at_least(1), default=1000, help="operations of M10 (default: 1000)")
     add("--cpu", choices=["soft", "kvm"], default="soft", help="CPU back end (default: soft)")
     add("--user", help="run the nodes as this user, and therefore without cgroups; needs root")
-    add("--guests", type=Path, default=os.environ.get("FARFORK_GUESTS") or cache / "farfork/guest/current", help="guest files")
+    add("--guests", type=Path, default=GUESTS, help="guest files")
     add("--templates", type=Path, help="directory in which built templates are kept between runs")
     add("--directory", type=Path, help="directory for the nodes' data (default: TMPDIR)")
     add("--json", type=Path, help="file for the rows and their raw samples")
