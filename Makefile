@@ -250,7 +250,7 @@ bench-branches: build guest sandboxes ## measure branches and checkpoints of mac
 	PYTHONPATH=python:bench python3 -m branches --farfork "$${CARGO_TARGET_DIR:-target}/release/farfork" \
 		--json target/bench/branches.json $(BRANCHES_ARGS)
 
-bench-programs: build guest sandboxes ## measure real programs on the software CPU, beside the host and QEMU, into target/bench; needs root (PROGRAMS_ARGS="--rows loop,pip")
+bench-programs: build guest sandboxes ## measure real programs on the software CPU, beside the host and QEMU, into target/bench; needs root (PROGRAMS_ARGS="--rows loop,pip"; docs/performance/programs.md)
 	@mkdir -p target/bench
 	PYTHONPATH=python:bench python3 -m programs --farfork "$${CARGO_TARGET_DIR:-target}/release/farfork" \
 		--raw target/bench/programs.json $(PROGRAMS_ARGS)

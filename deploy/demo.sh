@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 here=$PWD/target/demo
 farfork=${CARGO_TARGET_DIR:-target}/quick/farfork
 numbers=2000000
-# Only this many numbers are computed, then repeated: each takes 15 us in a guest without KVM.
+# Only this many numbers are computed, then repeated: a guest without KVM would take seconds for all.
 computed=100000
 tasks=300
 
@@ -64,7 +64,7 @@ if $farfork template show demo >/dev/null 2>&1; then
 else
     say template "a Linux guest boots, starts Python and fills an array with $numbers numbers"
     dataset=$(base64 -w 0 "$here/dataset.py")
-    # This case uses Debian's kernel. The software CPU does not speculate, so mitigations are not needed.
+    # This case uses Debian's kernel. Guests on the software CPU run without CPU mitigations (docs/security.md).
     if [ ! -e "$guests/vmlinux" ] && { [ "$cpu" = soft ] || [ ! -e /dev/kvm ]; }; then
         set -- --kernel-arguments mitigations=off
     fi

@@ -92,7 +92,7 @@ room "$target" $((target_mib + cache_mib))
 
 # Test for the device first: the redirection would create a missing file.
 if [ -c /dev/kvm ] && (: <>/dev/kvm) 2>/dev/null; then kvm=opens; else kvm=; fi
-slower='CPU-bound programs run 30 to 50 times slower than on the host'
+slower='CPU-bound programs run 3 to 10 times slower than on the host'
 case ${FARFORK_CPU:-auto} in
 kvm)
     [ -n "$kvm" ] || refuse "FARFORK_CPU is kvm, but /dev/kvm cannot be opened: unset FARFORK_CPU to run guests on the software CPU"

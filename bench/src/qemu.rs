@@ -1,4 +1,4 @@
-//! The control of the software CPU: QEMU's TCG, which translates guest code where farfork interprets it. It boots the same kernel
+//! The control of the software CPU: QEMU's TCG, which also translates guest code. It boots the same kernel
 //! and root file system, and is driven through its serial port.
 
 use std::io::Write;

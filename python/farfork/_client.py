@@ -165,7 +165,7 @@ class BaseClient(ABC, Generic[N, M, G, J]):
         login: Login | None = None,
         pull: bool | None = None,
         no_cache: bool = False,
-        cpu_model: Literal["host", "x86-64-v2"] | None = None,
+        cpu_model: Literal["host", "x86-64-v2", "x86-64-v3"] | None = None,
         ram: int | None = None,
         vcpus: int | None = None,
         disk: int | None = None,

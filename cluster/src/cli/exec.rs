@@ -11,6 +11,7 @@ use rustix::termios::{OptionalActions, Termios};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
+use types::profile::{AVX_HINT, SIGILL, SIGILL_STATUS};
 use uuid::Uuid;
 
 use super::Context;
@@ -79,6 +80,8 @@ const QUEUE_LENGTH: usize = 16;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for delivering a signal or a hang-up on a connection of its own.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for the request that decides whether a hint applies.
+const HINT_TIMEOUT: Duration = Duration::from_secs(3);
 /// After this many signals in a row, the command exits without waiting for the program. Signals count as in a row if each comes
 /// within [`SIGNAL_WINDOW`] of the previous one.
 const SIGNALS_MAX: u32 = 3;
@@ -125,11 +128,31 @@ pub(super) async fn execute(id: &str, exec: Exec, as_image: bool, context: &Cont
     guest.run(exec, as_image).await?;
     let exit = relay(guest, &controller, urgent_messages, interactive, tty).await;
     drop(raw);
-    Ok(exit?.map_or(ExitCode::SUCCESS, exit_code))
+
+    let Some(exit) = exit? else { return Ok(ExitCode::SUCCESS) };
+    Ok(report_exit(id, exit, context).await)
+}
+
+/// Returns the exit code for a program's exit, and prints a hint if the program may need AVX.
+pub(super) async fn report_exit(id: &str, exit: Exit, context: &Context) -> ExitCode {
+    if needs_avx(id, exit, context).await {
+        stderr_line!("hint: {AVX_HINT}");
+    }
+    exit_code(exit)
+}
+
+/// Returns whether SIGILL has killed a program in a machine without AVX. `false` if the machine's CPU cannot be found out.
+pub(super) async fn needs_avx(id: &str, exit: Exit, context: &Context) -> bool {
+    if !matches!(exit, Exit::Signal(SIGILL) | Exit::Status(SIGILL_STATUS)) {
+        return false;
+    }
+
+    let Ok(Ok(machine)) = tokio::time::timeout(HINT_TIMEOUT, context.client.machine(id)).await else { return false };
+    machine.value.cpu.is_some_and(|cpu| cpu.lacks_avx())
 }
 
 /// Converts a program's exit to an exit code, as a shell does.
-pub(super) fn exit_code(exit: Exit) -> ExitCode {
+fn exit_code(exit: Exit) -> ExitCode {
     match exit {
         Exit::Status(status) => ExitCode::from(u8::try_from(status & 0xFF).unwrap_or(u8::MAX)),
         Exit::Signal(signal) => ExitCode::from(u8::try_from(128 + (signal & 0x7F)).unwrap_or(u8::MAX)),

@@ -5,10 +5,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use agent::client::FARFORK_FAILURE_STATUS;
-use api::wire::{Child, Encoding, ExecRequest, ForkAnswer};
+use api::wire::{Child, Cpu, Encoding, ExecRequest, ForkAnswer};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
+use types::profile::{AVX_HINT, SIGILL_STATUS};
 
 use super::error::CliError;
 use super::output::{BROKEN_PIPE, Output, print, printable, short};
@@ -50,7 +51,7 @@ impl FirstCommand {
 }
 
 /// Prints the output of each child's program, below the child's ID if there are several.
-pub(super) fn print_outputs(children: &[Child]) -> Result<(), CliError> {
+pub(super) fn print_outputs(children: &[Child], cpu: Option<&Cpu>) -> Result<(), CliError> {
     let decode = |text: &String| STANDARD.decode(text).unwrap_or_else(|_| text.clone().into_bytes());
     for child in children {
         let id = short(child.id.as_uuid());
@@ -72,6 +73,11 @@ pub(super) fn print_outputs(children: &[Child]) -> Result<(), CliError> {
         if result.timed_out {
             stderr_line!("error: {id}: the program timed out\n  try: raise --timeout, or use `farfork exec`");
         }
+    }
+
+    let has_sigill = children.iter().filter_map(|child| child.exec.as_ref()).any(|result| result.status == Some(SIGILL_STATUS));
+    if has_sigill && cpu.is_some_and(Cpu::lacks_avx) {
+        stderr_line!("hint: {AVX_HINT}");
     }
     Ok(())
 }

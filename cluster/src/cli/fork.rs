@@ -288,7 +288,7 @@ pub(super) async fn finish(answer: &Parsed<ForkAnswer>, shown: Shown, context: &
 
     let printed = if shown.has_program && context.output == Output::Table {
         stderr_text!("{}", printable(&text()));
-        first_command::print_outputs(&report.children)
+        first_command::print_outputs(&report.children, report.image.cpu.as_ref())
     } else {
         context.output.deliver(&answer.raw, text)
     };

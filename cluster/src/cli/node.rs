@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use ::node::cpu::{SoftwareModel, TranslatorMode};
 use ::node::guest::network::{GuestNetwork, GuestNetworkError};
 use ::node::nat::{Ipv4Net, NatSettings};
 use ::node::{NetworkSettings, NodeAddress, StorageSettings};
@@ -52,14 +53,20 @@ pub struct Arguments {
     data: Option<PathBuf>,
     #[command(flatten)]
     cpu: CpuArguments,
-    /// On the software CPU, let each machine decode its code itself. Children start more slowly, but cannot tell by timing which
-    /// code of their template the others have run
+    /// On the software CPU, let each machine decode and translate its code itself. Children start more slowly, but cannot
+    /// tell by timing which code of their template the others have run
     #[arg(long)]
     no_shared_code: bool,
+    /// Whether the software CPU translates hot code to host code
+    #[arg(long, env = "FARFORK_TRANSLATOR", value_name = "MODE", value_enum, default_value_t)]
+    translator: TranslatorMode,
     /// Maximum number of children of a recently forked template that get their identity in advance and wait for the next fork.
     /// With 0, the hooks of a main process run only after the request
     #[arg(long, env = "FARFORK_SPARE_CHILDREN", value_name = "COUNT", default_value_t = 4, value_parser = clap::value_parser!(u64).range(..=64))]
     spare_children: u64,
+    /// On the software CPU, the model of templates that are built without --cpu-model. Should be the same on all nodes of a cluster [default: x86-64-v3 if the cluster was created with it, otherwise x86-64-v2]
+    #[arg(long, env = "FARFORK_DEFAULT_CPU_MODEL", value_name = "MODEL", value_enum)]
+    default_cpu_model: Option<SoftwareModel>,
     /// Time after which an idle guest whose memory has grown by 32MiB drops its page cache, or `none`
     #[arg(long, env = "FARFORK_DROP_CACHES_AFTER", value_name = "TIME|none", default_value = "30s", value_parser = time_or_none)]
     drop_caches_after: TimeOrNone,
@@ -294,8 +301,13 @@ impl Arguments {
             socket: socket.map_or_else(paths::socket, Ok)?,
             data: self.data.clone().map_or_else(paths::data, Ok)?,
             cpu: self.cpu.cpu,
-            preparation: ::node::kvm::Preparation { shares_code: !self.no_shared_code, spare_children: self.spare_children },
+            preparation: ::node::kvm::Preparation {
+                shares_code: !self.no_shared_code,
+                translator: self.translator.into(),
+                spare_children: self.spare_children,
+            },
             allowed_uids: self.allow_uid.clone(),
+            default_cpu_model: self.default_cpu_model,
             network: self.network_settings(),
             storage: StorageSettings {
                 store_limit_bytes: storage.store_limit,

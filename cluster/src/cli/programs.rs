@@ -9,7 +9,7 @@ use clap::Args;
 use serde::Serialize;
 
 use super::error::CliError;
-use super::exec::{exit_code, read_input, write};
+use super::exec::{read_input, report_exit, write};
 use super::guest::{self, AgentReceiver, Guest, GuestError};
 use super::names::machine;
 use super::output::table;
@@ -150,14 +150,15 @@ async fn show(guest: Guest, id: &str, name: &str, interactive: bool, context: &C
         // No input is left to forward. Never finish, so that `select!` keeps printing the output.
         std::future::pending::<Result<Exit, CliError>>().await
     };
-    tokio::select! {
-        exit = print_all(&mut receiver) => Ok(exit_code(exit?)),
-        fed = feeding => fed.map(exit_code),
+    let exit = tokio::select! {
+        exit = print_all(&mut receiver) => exit?,
+        fed = feeding => fed?,
         _ = tokio::signal::ctrl_c() => {
             stderr_line!("the program keeps running; reattach with: farfork attach {id} {name}");
-            Ok(ExitCode::from(INTERRUPTED))
+            return Ok(ExitCode::from(INTERRUPTED));
         }
-    }
+    };
+    Ok(report_exit(id, exit, context).await)
 }
 
 async fn print_all(receiver: &mut AgentReceiver) -> Result<Exit, CliError> {

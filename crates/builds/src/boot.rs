@@ -18,6 +18,7 @@ use node::guest::template::{BuildSpec, Root, WarmUp};
 use parking_lot::Mutex;
 use rootfs::boot_files::{self, BootFiles};
 use serde::Serialize;
+use types::profile::X86_64_V3;
 use types::{Digest, DiskSize, FullName, MemorySize};
 
 use crate::cache::{Claim, Layer, Slot};
@@ -100,8 +101,9 @@ impl Build<'_> {
     /// Returns what identifies the kernel, the agent and the CPU that this build boots with.
     pub(crate) async fn platform(&self) -> Result<String, BuildError> {
         let files = self.boot_files().await?.1;
-        Ok(match self.options.cpu_model {
+        Ok(match self.builds.cpu_model(self.options.cpu_model) {
             ModelChoice::Portable => format!("{files} portable"),
+            ModelChoice::PortableV3 => format!("{files} {X86_64_V3}"),
             ModelChoice::Host => format!("{files} {:?}", self.builds.local.service().cpu()),
         })
     }
@@ -284,8 +286,17 @@ fn settings_files(config: &Config) -> Vec<(&'static str, String)> {
 }
 
 impl Builds {
+    /// Returns the CPU model that a build gets on this node.
+    fn cpu_model(&self, asked: ModelChoice) -> ModelChoice {
+        match self.settings.get() {
+            Some(settings) if asked.is_host() => settings.default_cpu_model,
+            _ => asked,
+        }
+    }
+
     /// Boots a kernel and a root file system on this node, and saves the sealed machine under a name.
     pub(crate) async fn boot_template(&self, name: &FullName, spec: BuildSpec) -> Result<(), OperationError> {
+        let spec = BuildSpec { cpu_model: self.cpu_model(spec.cpu_model), ..spec };
         let _permit = self.quotas.admit_boot(&name.tenant, &spec).await?;
         let named = name.clone();
         self.templates.make_template(name, move |service| service.images().build_template(&named, &spec).map(drop)).await

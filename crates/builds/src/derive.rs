@@ -87,4 +87,8 @@ impl Parent for BuildMachine<'_> {
     fn console(&self) -> Vec<u8> {
         self.machines.machine(self.id).map(|machine| machine.console).unwrap_or_default()
     }
+
+    fn lacks_avx(&self) -> bool {
+        self.machines.lacks_avx(self.id)
+    }
 }

@@ -87,6 +87,8 @@ pub struct BuildSettings {
     pub guests: PathBuf,
     /// Whether builds of all users may download from private and loopback addresses.
     pub allows_private: bool,
+    /// CPU model of the builds that ask for [`ModelChoice::Host`].
+    pub default_cpu_model: ModelChoice,
 }
 
 /// Choices that apply to all steps of a build.

@@ -33,7 +33,7 @@ impl Builds {
         let open = state.nodes.iter().filter(|(_, node)| takes_builds(node) && has_nat(node));
         let nodes: Vec<NodeId> = open.map(|(id, _)| *id).collect();
         if nodes.is_empty() && !state.nodes.get(&self.local.id()).is_some_and(takes_builds) {
-            return Ok(self.node_for_base("", false));
+            return Ok(self.node_for_base("", false, |_| true));
         }
         Ok(if nodes.contains(&self.local.id()) { None } else { nodes.first().copied() })
     }
@@ -52,9 +52,10 @@ impl Builds {
     }
 
     /// Returns the other node that runs builds on this base, or `None` if this node runs them. All nodes choose the same one.
-    pub(crate) fn node_for_base(&self, base: &str, prefers_nat: bool) -> Option<NodeId> {
+    /// `has_cpu` says whether a node can provide the build's CPU.
+    pub(crate) fn node_for_base(&self, base: &str, prefers_nat: bool, has_cpu: impl Fn(&Node) -> bool) -> Option<NodeId> {
         let state = self.local.member().ok()?.consensus.stale();
-        let able = state.nodes.iter().filter(|(_, node)| takes_builds(node));
+        let able = state.nodes.iter().filter(|(_, node)| takes_builds(node) && has_cpu(node));
         let chosen =
             able.min_by_key(|(id, node)| (prefers_nat && !has_nat(node), Digest::of(format!("{base}{id}").as_bytes())));
         chosen.map(|(id, _)| *id).filter(|id| *id != self.local.id())

@@ -4,15 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api::Caller;
-use api::wire::{BuildSource, BuildStart, ClusterBuildRequest, DockerfileSource};
+use api::wire::{BuildSource, BuildStart, ClusterBuildRequest, DockerfileSource, ModelChoice};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use control::state::Level;
+use control::state::{ImageKey, Level, Node, NodeFacts};
 use dockerfile::{Config, Context, Dockerfile, Plan};
 use membership::OperationError;
 use node::guest::template::BuildSpec;
 use node::{Class, NodeError};
-use types::{DiskSize, FullName, MemorySize, NodeId, Tenant};
+use types::profile::X86_64_V3;
+use types::{CpuProfile, DiskSize, FullName, MemorySize, NodeId, Tenant};
 
 use crate::cache::Layer;
 use crate::machine::Network;
@@ -185,8 +186,20 @@ impl Builds {
             // A template that the cluster does not know may still be on this node.
             self.digest_of_name(name)?;
         }
+
+        // A build keeps the CPU of the templates that it starts from.
+        let templates = build.template().into_iter().chain(build.options.bases.values().map(|(name, _)| name));
+        let inherited: Vec<CpuProfile> = templates.filter_map(|name| self.cpu_of_template(name)).collect();
+        let has_cpu = |node: &Node| provides_cpu(&node.facts, build.options.cpu_model, &inherited);
+
         let needs_internet = build.has_context() || build.start.network;
-        self.node_for_base(&format!("{} {}", build.tenant, source.base()), needs_internet)
+        self.node_for_base(&format!("{} {}", build.tenant, source.base()), needs_internet, has_cpu)
+    }
+
+    fn cpu_of_template(&self, name: &FullName) -> Option<CpuProfile> {
+        let key = ImageKey { tenant: name.tenant.clone(), digest: self.digest_of_name(name)? };
+        let state = self.local.member().ok()?.consensus.stale();
+        state.images.get(&key).map(|image| image.facts.profile.clone())
     }
 }
 
@@ -249,6 +262,13 @@ impl Build<'_> {
     }
 }
 
+/// Returns whether a node can provide the requested model and the inherited CPUs. Nodes of earlier releases, which cannot
+/// parse a request for x86-64-v3, lack its label.
+fn provides_cpu(node: &NodeFacts, model: ModelChoice, inherited: &[CpuProfile]) -> bool {
+    let has_model = model != ModelChoice::PortableV3 || node.labels.contains_key(X86_64_V3);
+    has_model && inherited.iter().all(|cpu| node.check_runs(cpu).is_ok())
+}
+
 fn parse(source: DockerfileSource) -> Result<CachedSource, BuildError> {
     let DockerfileSource { text, path, target, arguments, secrets, images: _ } = source;
     let path = path.map_or_else(|| "Dockerfile".to_owned(), |path| format!("{path:.200}"));
@@ -259,4 +279,39 @@ fn parse(source: DockerfileSource) -> Result<CachedSource, BuildError> {
         Err(_) => Err(OperationError::Invalid(format!("the secret {id:.80} is not base64"))),
     };
     Ok(CachedSource::Dockerfile { path, plan, secrets: secrets.into_iter().map(decode).collect::<Result<_, _>>()? })
+}
+
+#[cfg(test)]
+mod tests {
+    use control::state::Resources;
+    use control::state::node::{EXTRA_CPUS, extra_cpus_label};
+    use types::Digest;
+
+    use super::*;
+
+    fn software_cpu(model: u16) -> CpuProfile {
+        let cpuid = Digest::of(&model.to_le_bytes());
+        CpuProfile { vendor: "GenuineIntel".to_owned(), family: 6, model, cpuid, tsc_khz: 1_000_000 }
+    }
+
+    #[test]
+    fn v3_builds_avoid_older_nodes_and_hosts_without_avx2() {
+        let v2 = [software_cpu(CpuProfile::V2_MODEL)];
+        let v3 = [software_cpu(CpuProfile::V3_MODEL)];
+        let without = NodeFacts {
+            name: "node-1".parse().unwrap(),
+            address: "127.0.0.1:7117".parse().unwrap(),
+            profile: v2[0].clone(),
+            labels: BTreeMap::new(),
+            capacity: Resources::default(),
+        };
+        let labels = [membership::labels::label(X86_64_V3), (EXTRA_CPUS.to_owned(), extra_cpus_label(&v3))];
+        let with = NodeFacts { labels: labels.into(), ..without.clone() };
+
+        for (node, has_v3) in [(&without, false), (&with, true)] {
+            assert!(provides_cpu(node, ModelChoice::Host, &v2));
+            assert_eq!(provides_cpu(node, ModelChoice::PortableV3, &[]), has_v3);
+            assert_eq!(provides_cpu(node, ModelChoice::Host, &v3), has_v3);
+        }
+    }
 }

@@ -11,7 +11,9 @@ use agent::protocol::{Exec, Exit, FromAgent};
 use api::wire::BuildEvent;
 use dockerfile::{Item, ItemKind, Mount, MountKind, Run, SCRIPT_PATH};
 use machines::guest::{AgentError, TAIL_BYTES};
+use node::guest::sigill::is_illegal_instruction;
 use types::Digest;
+use types::profile::AVX_HINT;
 
 use crate::copy::{Archive, Files};
 use crate::machine::Machine;
@@ -104,7 +106,12 @@ impl Build<'_> {
                     (self.log)(BuildEvent::Output(types::text::decode_chunk(&mut unsent, &bytes)));
                 }
                 FromAgent::Exited(Exit::Status(0)) => return Ok(()),
-                FromAgent::Exited(exit) => return Err(AgentError::program(exit, &tail).into()),
+                FromAgent::Exited(exit) => {
+                    if is_illegal_instruction(exit) && self.builds.local.service().machines().lacks_avx(machine.id) {
+                        self.warn(AVX_HINT.to_owned());
+                    }
+                    return Err(AgentError::program(exit, &tail).into());
+                }
                 _ => return Err(GuestError::Unexpected.into()),
             }
         }

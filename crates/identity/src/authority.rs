@@ -13,7 +13,7 @@ use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::ParsedCertificate;
 use types::{Digest, Name};
-use x509_parser::prelude::{FromDer, X509Certificate};
+use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 use crate::certificate::{
     CLOCK_SKEW, Certificate, CertificateError, Fingerprint, IdentityError, Role, first_of, name_of, provider,
@@ -28,6 +28,8 @@ use crate::verify::Check;
 pub const VALIDITY: Duration = Duration::from_hours(10 * 365 * 24);
 /// Validity period of a node certificate.
 pub const NODE_VALIDITY: Duration = Duration::from_hours(90 * 24);
+/// Prefix of the URI in a CA certificate that names the cluster's default CPU model.
+const CPU_MODEL_URI: &str = "farfork://cpu-model/";
 
 /// A CA certificate: the trust anchor for the nodes of a cluster.
 #[derive(Clone)]
@@ -69,6 +71,17 @@ impl Root {
         self.fingerprint
     }
 
+    /// Returns the default CPU model that the cluster was created with, if it has one.
+    #[must_use]
+    pub fn cpu_model(&self) -> Option<String> {
+        let (_, certificate) = X509Certificate::from_der(&self.der).ok()?;
+        let names = certificate.subject_alternative_name().ok()??;
+        names.value.general_names.iter().find_map(|name| match name {
+            GeneralName::URI(uri) => uri.strip_prefix(CPU_MODEL_URI).map(str::to_owned),
+            _ => None,
+        })
+    }
+
     /// Verifies that this CA signed `certificate`. The caller must check the validity period.
     ///
     /// # Errors
@@ -107,12 +120,26 @@ impl Authority {
     /// # Errors
     /// [`IdentityError`] if the operating system's random number generator fails.
     pub fn generate() -> Result<Self, IdentityError> {
+        Self::generate_with_cpu_model(None)
+    }
+
+    /// Like [`Authority::generate`], and records the cluster's default CPU model. Every member gets the certificate and
+    /// keeps it through repairs and recoveries, and earlier releases ignore the record (`docs/decisions/0106`).
+    ///
+    /// # Errors
+    /// [`IdentityError`] if the operating system's random number generator fails, or the name is not ASCII.
+    pub fn generate_with_cpu_model(cpu_model: Option<&str>) -> Result<Self, IdentityError> {
         let failed = |source| IdentityError::Generate { source };
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
         let now = clock::wall();
         let mut params = parameters();
         params.not_before = (now - CLOCK_SKEW).into();
         params.not_after = (now + VALIDITY).into();
+        if let Some(cpu_model) = cpu_model {
+            let uri = format!("{CPU_MODEL_URI}{cpu_model}");
+            params.subject_alt_names = vec![SanType::URI(uri.try_into().map_err(failed)?)];
+        }
+
         let certificate = params.self_signed(&key).map_err(failed)?;
         Self::from_pem(&certificate.pem(), &key.serialize_pem())
     }
@@ -292,5 +319,20 @@ mod tests {
             Identity::from_pem(ours.root_pem().as_bytes(), ours.key_pem().as_bytes()).is_err(),
             "a CA certificate is not a node certificate"
         );
+    }
+
+    #[test]
+    fn ca_certificate_carries_the_cpu_model() {
+        assert_eq!(Authority::generate().unwrap().root().cpu_model(), None);
+
+        let authority = Authority::generate_with_cpu_model(Some("x86-64-v3")).unwrap();
+        let root = Root::from_pem(authority.root_pem().as_bytes()).unwrap();
+        assert_eq!(root.cpu_model().as_deref(), Some("x86-64-v3"));
+
+        let shown = Identity::generate(NodeId::from_uuid(Uuid::now_v7()), Role::Learner).unwrap();
+        let pem = authority.issue(shown.certificate(), &Name::parse("node-7").unwrap(), Role::Voter).unwrap();
+        let identity = Identity::from_pem(pem.as_bytes(), shown.key_pem().as_bytes()).unwrap();
+        assert_eq!(root.verify_issued(identity.certificate(), SystemTime::now()), Ok(()));
+        assert!(Identity::from_pem(authority.root_pem().as_bytes(), authority.key_pem().as_bytes()).is_err());
     }
 }

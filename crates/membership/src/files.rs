@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! cluster.json    {"format":1,"name":"node-1","seeds":["192.0.2.7:7117"],"begins":"192.0.2.7:7117"}   written last: marks a member
-//! ca.pem          the cluster's CA certificate
+//! ca.pem          the cluster's CA certificate, which also names its default CPU model
 //! ca.sealed       the encrypted CA key; only on voters
 //! node.pem        this node's certificate, followed by the CA certificate
 //! raft.redb       the Raft log, see consensus::disk
@@ -179,7 +179,7 @@ impl Member {
         address: &str,
         passphrase: &Passphrase,
     ) -> Result<Self, MemberFilesError> {
-        let authority = Authority::generate()?;
+        let authority = Authority::generate_with_cpu_model(node::cpu::model_of_new_cluster())?;
         let certificate = authority.issue(identity.certificate(), name, identity::Role::Voter)?;
         let sealed = Sealed::seal(authority.key_pem().as_bytes(), passphrase)?;
         let place = MemberRecord { format: FORMAT, name: name.clone(), seeds: Vec::new(), begins: Some(address.to_owned()) };

@@ -8,6 +8,7 @@ use control::State;
 use control::place::FETCHES_FIRST;
 use control::state::Node;
 use node::Engine;
+use types::profile::X86_64_V3;
 
 /// Label of a node that supports payload format 2, inputs in variables and files, and escaped placeholders.
 pub const FORMAT_2: &str = "farfork-job-format-2";
@@ -34,6 +35,7 @@ pub fn of_node(engine: &dyn Engine) -> BTreeMap<String, String> {
         (FORMAT_4, true),
         (NETWORK, engine.check_guest_network().is_ok()),
         (NAT, engine.nat().is_some()),
+        (X86_64_V3, engine.host().is_some_and(|host| host.portable_v3().is_ok())),
         (FETCHES_FIRST, engine.host().is_some_and(|host| !host.can_watch_memory())),
     ];
     let cpu_limits = (CPU_LIMITS.to_owned(), if engine.can_limit_cpu() { YES } else { "no" }.to_owned());

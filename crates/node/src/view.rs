@@ -92,7 +92,8 @@ pub fn machine_answer(service: &Service, view: MachineView) -> MachineAnswer {
     let console = Console { tail: String::from_utf8_lossy(&console).into_owned(), dropped_bytes: console_dropped_bytes };
     let digest = service.images().digests().get(&facts.image).copied();
     let machine = machine(&facts, digest, |_| here.as_ref().map(engine::Residency::settled_percent));
-    MachineAnswer { machine, usage, residency: here.as_ref().map(residency), console, cpu: Some((&service.cpu()).into()) }
+    let cpu = service.machines().cpu_of(facts.class);
+    MachineAnswer { machine, usage, residency: here.as_ref().map(residency), console, cpu: Some((&cpu).into()) }
 }
 
 /// Converts an in-memory image to its API type.

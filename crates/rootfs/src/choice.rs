@@ -55,11 +55,8 @@ pub(super) fn choose(layout: &Layout, catalog: Catalog, name: Option<&str>) -> R
     if others.iter().any(|other| other.names != image.names) {
         warn(&format!("{}: using {}, the only image in it for linux/amd64", path.display(), describe(&image)));
     }
-    if image.platform.is_above_v2() {
-        let (path, platform) = (path.display(), &image.platform);
-        warn(&format!(
-            "{path} is built for {platform}: its programs may fail on the software CPU or with --cpu-model x86-64-v2"
-        ));
+    if let Some(needed) = image.platform.needed_cpu() {
+        warn(&format!("{} is built for {}: its programs may need {needed}", path.display(), image.platform));
     }
     Ok(image)
 }

@@ -42,9 +42,13 @@ impl Platform {
         }
     }
 
-    /// Whether the platform needs more than the x86-64-v2 instruction set, which is all that the software CPU provides.
-    pub(super) fn is_above_v2(&self) -> bool {
-        matches!(self.variant.as_deref(), Some("v3" | "v4"))
+    /// Describes the CPU that the platform's programs need, if x86-64-v2 is not enough.
+    pub(super) fn needed_cpu(&self) -> Option<&'static str> {
+        match self.variant.as_deref() {
+            Some("v3") => Some("AVX2, which the CPU model x86-64-v2 lacks and --cpu-model x86-64-v3 provides"),
+            Some("v4") => Some("AVX-512, which only KVM with --cpu-model host can provide"),
+            _ => None,
+        }
     }
 
     /// Copies the CPU variant (such as `v3`) from the image's index entry. The entry often names a variant that the image's

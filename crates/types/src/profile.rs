@@ -8,6 +8,16 @@ use thiserror::Error;
 
 use crate::Digest;
 
+/// Name of the portable CPU model with AVX2, and of the label of the nodes that provide it.
+pub const X86_64_V3: &str = "x86-64-v3";
+/// Number of the signal that kills a program for an instruction that its CPU lacks.
+pub const SIGILL: i32 = 4;
+/// Exit status by which shells and tasks report [`SIGILL`].
+pub const SIGILL_STATUS: i32 = 128 + SIGILL;
+/// Hint for a program that [`SIGILL`] has killed on a CPU that [lacks AVX](CpuProfile::lacks_avx).
+pub const AVX_HINT: &str = "SIGILL (illegal instruction) often means that a program needs AVX, which the CPU model \
+                            x86-64-v2 lacks: build the template, or its base, with --cpu-model x86-64-v3";
+
 /// The CPU of a host as its guests see it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CpuProfile {
@@ -40,13 +50,28 @@ impl CpuProfile {
     /// Allowed difference between TSC frequencies, in parts per million. KVM applies the same tolerance before it scales the
     /// TSC. The measured frequency of one host varies by a few ppm between boots.
     pub const TSC_TOLERANCE_PPM: u64 = 250;
-    /// Vendor, family, model and TSC frequency of the software CPU. No real CPU of this model has this frequency.
-    const SOFTWARE: (&str, u16, u16, u32) = ("GenuineIntel", 6, 26, 1_000_000);
+    /// Display model of the software CPU as x86-64-v2: that of Intel's Nehalem.
+    pub const V2_MODEL: u16 = 26;
+    /// Display model of the software CPU as x86-64-v3: that of Intel's Haswell.
+    pub const V3_MODEL: u16 = 60;
+    /// Vendor, family and TSC frequency of the software CPU. No real CPU of its models has this frequency.
+    const SOFTWARE: (&str, u16, u32) = ("GenuineIntel", 6, 1_000_000);
 
-    /// Returns whether this is farfork's software CPU, which is the same on every host.
+    /// Returns whether this is a model of farfork's software CPU, which is the same on every host.
     #[must_use]
     pub fn is_software(&self) -> bool {
-        (self.vendor.as_str(), self.family, self.model, self.tsc_khz) == Self::SOFTWARE
+        (self.vendor.as_str(), self.family, self.tsc_khz) == Self::SOFTWARE
+            && matches!(self.model, Self::V2_MODEL | Self::V3_MODEL)
+    }
+
+    /// Returns whether this is the model x86-64-v2, which has no AVX.
+    #[must_use]
+    pub fn lacks_avx(&self) -> bool {
+        self.is_software() && self.model == Self::V2_MODEL
+    }
+
+    fn is_v3(&self) -> bool {
+        self.is_software() && self.model == Self::V3_MODEL
     }
 
     /// Checks that a guest that was frozen on the CPU `self` can resume on the CPU `host`.
@@ -70,6 +95,9 @@ impl CpuProfile {
 impl fmt::Display for CpuProfile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let features = &self.cpuid.to_string()[..8];
+        if self.is_v3() {
+            return write!(f, "the software CPU ({X86_64_V3}) with features {features}");
+        }
         if self.is_software() {
             return write!(f, "the software CPU with features {features}");
         }
@@ -94,6 +122,9 @@ impl ForeignCpu {
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match (self.image.is_software(), self.host.is_software()) {
+            _ if self.image.is_v3() => {
+                "fork it on a node with the label x86-64-v3, which needs a host with AVX2, or rebuild its template with --cpu-model x86-64-v2"
+            }
             (true, false) => "fork it on a node started with --cpu soft, which works on any host",
             (true, true) => "fork it on a node with the farfork version that created it, or rebuild its template",
             _ => {
@@ -186,5 +217,17 @@ mod tests {
         assert!(remedy(&profile(), &software).contains("with the CPU of the image"));
         assert!(remedy(&software, &newer).contains("rebuild"));
         assert!(software.to_string().starts_with("the software CPU"));
+    }
+
+    #[test]
+    fn software_models_are_told_apart() {
+        let v2 = CpuProfile { model: CpuProfile::V2_MODEL, tsc_khz: 1_000_000, ..profile() };
+        let v3 = CpuProfile { model: CpuProfile::V3_MODEL, ..v2.clone() };
+        let haswell = CpuProfile { tsc_khz: 3_400_000, ..v3.clone() };
+
+        assert_eq!([&v2, &v3, &haswell].map(CpuProfile::is_software), [true, true, false]);
+        assert_eq!([&v2, &v3, &haswell].map(CpuProfile::lacks_avx), [true, false, false]);
+        assert!(v3.to_string().starts_with("the software CPU (x86-64-v3)"));
+        assert!(v3.check_resumable_on(&v2).unwrap_err().remedy().contains("AVX2"));
     }
 }

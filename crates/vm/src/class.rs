@@ -28,6 +28,8 @@ pub enum CpuModel {
     Portable,
     /// The CPU of an image from another host or from before an update, identified by a digest local to this node.
     Given(Digest),
+    /// The software CPU's model with AVX2 (x86-64-v3), on either backend.
+    PortableV3,
 }
 
 /// Devices that a machine has besides its serial port and doorbell.

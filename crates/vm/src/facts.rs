@@ -18,7 +18,10 @@ pub const EMULATES_RING_0: &str = "/sys/module/kvm_pvm";
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct HostFacts {
     pub(crate) cpu: GuestCpu,
+    /// The portable CPU model x86-64-v2.
     pub(crate) portable: Result<GuestCpu, NoPortableCpu>,
+    /// The portable CPU model x86-64-v3.
+    pub(crate) portable_v3: Result<GuestCpu, NoPortableCpu>,
     pub(crate) memory_bytes: u64,
     pub(crate) emulates_ring_0: bool,
 }

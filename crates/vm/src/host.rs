@@ -15,6 +15,12 @@ use crate::facts::{HostFacts, classify};
 pub use crate::sys::process::trim_heap;
 use crate::sys::uffd::{Factory, Mode};
 
+/// Whether this host's processor lets the software CPU provide x86-64-v3.
+#[must_use]
+pub fn can_emulate_v3() -> bool {
+    x86::cpuid::Model::V3.runs_on_host()
+}
+
 /// Open devices and detected capabilities of this host.
 #[derive(Debug)]
 pub struct Host {
@@ -112,7 +118,7 @@ impl Host {
     }
 
     /// Returns the `CpuModel` under which guests see the portable CPU (x86-64-v2). On the software backend that is
-    /// `CpuModel::Host`, since every guest there sees the portable CPU.
+    /// `CpuModel::Host`.
     ///
     /// # Errors
     /// If this host cannot provide the portable CPU.
@@ -128,13 +134,28 @@ impl Host {
         (portable.profile != self.facts.cpu.profile).then_some(&portable.profile)
     }
 
+    /// The portable CPU with AVX2 (x86-64-v3), which guests see under `CpuModel::PortableV3`.
+    ///
+    /// # Errors
+    /// If this host cannot provide that CPU.
+    pub fn portable_v3(&self) -> Result<&CpuProfile, &NoPortableCpu> {
+        self.facts.portable_v3.as_ref().map(|cpu| &cpu.profile)
+    }
+
+    /// The profile of the CPU that guests of this class see. `None` if this host does not provide that CPU.
+    #[must_use]
+    pub fn profile_of(&self, class: Class) -> Option<CpuProfile> {
+        self.cpu_of(class).ok().map(|cpu| cpu.profile.clone())
+    }
+
     /// The CPU that guests of this class see.
     ///
     /// # Errors
-    /// [`HostError::UnknownCpu`] if no loaded image uses the class's CPU any more.
+    /// If this host cannot provide x86-64-v3, or no loaded image uses the class's CPU any more.
     pub(crate) fn cpu_of(&self, class: Class) -> Result<Arc<GuestCpu>, HostError> {
         match (class.cpu(), &self.facts.portable) {
             (CpuModel::Portable, Ok(portable)) => Ok(Arc::new(portable.clone())),
+            (CpuModel::PortableV3, _) => Ok(Arc::new(self.facts.portable_v3.clone()?)),
             (CpuModel::Given(name), _) => self.given.find(name).ok_or(HostError::UnknownCpu(name)),
             _ => Ok(Arc::new(self.facts.cpu.clone())),
         }
@@ -159,6 +180,9 @@ impl Host {
         if self.portable_cpu().is_some_and(|portable| asked.profile.check_resumable_on(portable).is_ok()) {
             return Ok((CpuModel::Portable, None));
         }
+        if self.portable_v3().is_ok_and(|v3| asked.profile.check_resumable_on(v3).is_ok()) {
+            return Ok((CpuModel::PortableV3, None));
+        }
         let given = self.given.give(self.maker(), &self.facts.cpu, asked, self.facts.emulates_ring_0);
         let given = given.and_then(|cpu| {
             if cpu.profile.check_resumable_on(self.cpu()).is_ok() {
@@ -181,11 +205,12 @@ impl Host {
         self.model_for(&Asked { profile: image, leaves, msrs: &[] }).map(drop)
     }
 
-    /// Returns the known CPUs that this host can present besides its own and the portable CPU.
+    /// Returns the known CPUs that this host can present besides its own and x86-64-v2.
     #[must_use]
     pub fn further_cpus(&self) -> Vec<CpuProfile> {
         let legacy = self.given.legacy().filter(|cpu| *cpu != self.cpu()).cloned();
-        self.given.accepted().into_iter().map(|cpu| cpu.profile.clone()).chain(legacy).collect()
+        let v3 = self.portable_v3().ok().cloned();
+        self.given.accepted().into_iter().map(|cpu| cpu.profile.clone()).chain(legacy).chain(v3).collect()
     }
 
     /// Returns the CPUID table whose digest is `features`. `None` if that CPU is unknown, or is built in so that images omit
@@ -229,6 +254,9 @@ impl Host {
     /// If the class needs more memory than the host has, or its CPU model is unavailable.
     pub fn check_class(&self, class: Class) -> Result<(), HostError> {
         if let (CpuModel::Portable, Err(error)) = (class.cpu(), &self.facts.portable) {
+            return Err(error.clone().into());
+        }
+        if let (CpuModel::PortableV3, Err(error)) = (class.cpu(), &self.facts.portable_v3) {
             return Err(error.clone().into());
         }
         if let CpuModel::Given(name) = class.cpu()
@@ -275,5 +303,26 @@ mod tests {
         assert_eq!(host.portable_cpu(), None);
         let own = host.model_for(&Asked { profile: host.cpu(), leaves: &[], msrs: &[] });
         assert!(matches!(own, Ok((CpuModel::Host, None))));
+    }
+
+    #[test]
+    fn v3_images_run_only_where_the_host_provides_that_model() {
+        let mut host = Host::open_for(Backend::Soft).unwrap();
+        let Ok(v3) = host.portable_v3().cloned() else {
+            println!("skipped: this host's CPU has no AVX2");
+            return;
+        };
+        let asked = Asked { profile: &v3, leaves: &[], msrs: &[] };
+        let class = Class::new(MemorySize::from_mib(16).unwrap(), 1).unwrap().with_cpu(CpuModel::PortableV3);
+
+        assert!(matches!(host.model_for(&asked), Ok((CpuModel::PortableV3, None))));
+        assert_eq!(host.further_cpus(), std::slice::from_ref(&v3));
+        assert_eq!(host.profile_of(class).as_ref(), Some(&v3));
+        assert!(host.cpu_of(class).unwrap().of_images().leaves.is_empty(), "the table is built in");
+
+        host.facts.portable_v3 = Err(NoPortableCpu::V3Features { missing: "AVX2".to_owned() });
+        assert!(host.model_for(&asked).unwrap_err().remedy().contains("AVX2"));
+        assert!(host.further_cpus().is_empty());
+        assert!(host.check_class(class).unwrap_err().to_string().ends_with("lacks AVX2"));
     }
 }

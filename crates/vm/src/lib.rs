@@ -89,7 +89,7 @@ mod sys;
 pub mod worker;
 
 pub use class::Class;
-pub use cpu::{Backend, RefusedState};
+pub use cpu::{Backend, RefusedState, Translator};
 pub use device::virtio::net::flows::{FLOWS_MAX, Flow};
 pub use host::{Host, HostError};
 pub use host_image::{HostImage, PageSource, Watched};

@@ -14,7 +14,7 @@ use crate::class::Class;
 /// Creates a sparse memfd of `bytes` bytes.
 pub(crate) fn create(name: &str, bytes: u64) -> io::Result<File> {
     failpoint!("memfd.create", |source| source);
-    // Guest memory is never executed from the memfd, and hardened hosts reject executable memfds (vm.memfd_noexec=2).
+    // No memfd is passed to `execve`, and hardened hosts reject executable memfds (vm.memfd_noexec=2).
     let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
     let memfd: OwnedFd = match rustix::fs::memfd_create(name, flags | MemfdFlags::NOEXEC_SEAL) {
         // Linux before 6.3 has neither the flag nor that setting.

@@ -5,14 +5,17 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use crate::board::{Board, TscRate};
-use crate::sys::guarded::{Guarded, REGION, REGIONS, shared_code};
-use crate::{Activity, BadState, Cpu, Exit, LoggedBlock, Memory, Segment, State, Table};
+use crate::cpu::shared::BlockKind;
+use crate::cpuid::Model;
+use crate::layout::Mode;
+use crate::sys::guarded::{Guarded, REGION, REGIONS, share_code};
+use crate::{Activity, BadState, Cpu, Exit, LoggedBlock, Memory, Segment, State, Table, Tuning};
 
 /// A fuzz target: its name, which is also the name of its corpus, and its body.
 pub type Target = (&'static str, fn(&[u8]));
 
 /// All fuzz targets.
-pub const TARGETS: [Target; 1] = [("guest_code", guest_code)];
+pub const TARGETS: [Target; 2] = [("guest_code", guest_code), ("translated_code", translated_code)];
 
 /// Guest-physical address of the fuzzed code. It is also the code's linear address, if the random page tables map it that way.
 const CODE: usize = 0x8000;
@@ -28,12 +31,21 @@ struct Machine {
 }
 
 impl Machine {
-    fn new() -> Self {
+    /// Creates an x86-64-v3 machine, if the host can run it.
+    fn new(tuning: Option<Tuning>) -> Self {
         let guarded = Guarded::new();
         let board = Board::new(1, TscRate::new(NonZeroU32::MIN.saturating_add(999_999)));
         let socket = board.socket(0).expect("the board has one CPU");
         let memory = Memory::new(guarded.ram(), vec![Arc::clone(socket.attention())]);
-        let cpu = Cpu::new(socket, 0, Arc::clone(&memory), 1_000_000);
+
+        let mut cpu = Cpu::new(socket, 0, Arc::clone(&memory), 1_000_000);
+        if Model::V3.runs_on_host() {
+            cpu.set_cpuid(Model::V3.leaves().to_vec());
+        }
+        if let Some(tuning) = tuning {
+            crate::check_translations();
+            cpu.enable_translator(tuning).expect("the host allows executable memory");
+        }
         Self { cpu, memory, guarded, contents: Box::new([[0; REGION]; 2]) }
     }
 }
@@ -79,7 +91,8 @@ impl Rng {
 
 thread_local! {
     /// Shared by all inputs, to check that state left by one input does not break the next.
-    static MACHINE: RefCell<Machine> = RefCell::new(Machine::new());
+    static MACHINE: RefCell<Machine> = RefCell::new(Machine::new(None));
+    static TRANSLATING: RefCell<Machine> = RefCell::new(Machine::new(Some(Tuning { threshold: 0, drop_period: Some(1000) })));
 }
 
 /// Runs an arbitrary guest. The first eight bytes seed the registers, page tables and descriptors; the rest is code. The run is
@@ -87,29 +100,59 @@ thread_local! {
 ///
 /// If the eighth byte is at least 0xF0, the code is also read as a block log, and runs as shared code.
 pub fn guest_code(bytes: &[u8]) {
+    MACHINE.with_borrow_mut(|machine| run_input(machine, bytes));
+}
+
+/// Like [`guest_code`], but every block is translated at once, and every translation is checked against the allow list.
+pub fn translated_code(bytes: &[u8]) {
+    TRANSLATING.with_borrow_mut(|machine| run_input(machine, bytes));
+}
+
+fn run_input(machine: &mut Machine, bytes: &[u8]) {
     let Some((seed, code)) = bytes.split_first_chunk::<8>() else { return };
     let mut rng = Rng(u64::from_le_bytes(*seed));
-    MACHINE.with_borrow_mut(|machine| {
-        let [low, high] = &mut *machine.contents;
-        low.fill(0);
-        high.fill(0x90);
-        write_tables(low, &mut rng);
-        for (byte, new) in low[CODE..].iter_mut().zip(code.iter().chain([&0xEB, &0xFE])) {
-            *byte = *new;
-        }
-        machine.guarded.fill([low, high]);
-        for region in REGIONS {
-            machine.memory.wrote(region, REGION as u64);
-        }
-        if seed[7] >= 0xF0 {
-            let logged = LoggedBlock::parse(code).flat_map(|block| [block.address(), block.address() % REGION as u64]);
-            let blocks: Vec<u64> = (CODE as u64..).take(code.len().min(256)).chain(logged).collect();
-            machine.cpu.use_shared_code(shared_code(&blocks, low));
-        }
-        if machine.cpu.set_state(&state(&mut rng)).is_ok() {
-            run(&mut machine.cpu, &mut rng);
-        }
-    });
+
+    let [low, high] = &mut *machine.contents;
+    low.fill(0);
+    high.fill(0x90);
+    write_tables(low, &mut rng);
+    for (byte, new) in low[CODE..].iter_mut().zip(code.iter().chain([&0xEB, &0xFE])) {
+        *byte = *new;
+    }
+    machine.guarded.fill([low, high]);
+    for region in REGIONS {
+        machine.memory.wrote(region, REGION as u64);
+    }
+
+    if seed[7] >= 0xF0 {
+        let mode = if seed[6] & 1 == 0 { Mode::Kernel } else { Mode::User };
+        let at_each_byte = (CODE as u64..).zip(code).take(256).filter(|(_, byte)| **byte & seed[5] == 0);
+        let own =
+            at_each_byte.map(|(address, _)| LoggedBlock::new(address, BlockKind::Translated { mode, is_entry: false }, &[]));
+        let in_region = |block: LoggedBlock| LoggedBlock::new(block.address() % REGION as u64, block.kind(), &[]);
+        let blocks: Vec<LoggedBlock> =
+            own.chain(LoggedBlock::parse(code).take(16).flat_map(|block| [block, in_region(block)])).collect();
+        share_code(&mut machine.cpu, &blocks, low);
+    }
+
+    let state = with_extended_state(state(&mut rng), machine.cpu.model(), seed[4]);
+    if machine.cpu.set_state(&state).is_ok() {
+        run(&mut machine.cpu, &mut rng);
+    }
+}
+
+/// Usually enables all vector registers, without which user code is not translated.
+fn with_extended_state(mut state: State, model: Model, choice: u8) -> State {
+    if choice < 0xC0 {
+        state.cr0 &= !0xC;
+        state.cr4 |= 0x200;
+    }
+    if model == Model::V3 && choice < 0xE0 {
+        state.cr4 |= 1 << 18;
+        state.xcr0 = 7;
+        state.ymm_high = [choice; 256];
+    }
+    state
 }
 
 fn write_tables(low: &mut [u8; REGION], rng: &mut Rng) {
@@ -189,7 +232,7 @@ fn run(cpu: &mut Cpu, rng: &mut Rng) {
 /// Returns corpus seeds, one for each kind of instruction.
 #[must_use]
 pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
-    let programs: [(&str, &[u8]); 6] = [
+    let programs: [(&str, &[u8]); 8] = [
         // Seed for string instructions: `mov rdi, rsp; mov ecx, 0x5000; rep movsb`, then a jump back to the start.
         ("strings", b"\x48\x89\xE7\xB9\x00\x50\x00\x00\xF3\xA4\xEB\xF1"),
         // Page table writes, with INVLPG and a CR3 reload.
@@ -202,6 +245,13 @@ pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         (
             "float",
             b"\x0F\xAE\x00\xF3\x0F\x6F\x03\x66\x0F\xFE\xC1\xD9\xE8\xDE\xC1\x0F\xAE\x08\x0F\xAE\x10\xF3\x0F\x7F\x01\xEB\xE5",
+        ),
+        // AVX2, a gather, BMI, XSAVE and XRSTOR.
+        ("v3", b"\xC5\xFD\x6F\x03\xC4\xE2\x6D\x90\x0C\x80\xC4\x42\xAB\xF6\xD9\xC5\xFE\x7F\x0E\x0F\xAE\x27\x0F\xAE\x2F\xEB\xE5"),
+        // A call with pushes, accesses that share a lookup, a division, and a return.
+        (
+            "calls",
+            b"\xE8\x02\x00\x00\x00\xEB\xF9\x53\x41\x52\x48\x39\xC8\x8B\x47\x08\x89\x47\x40\x74\x02\xF7\xF9\x41\x5A\x5B\xC3",
         ),
         // Port I/O, CMPXCHG16B, BTS with a large offset, MSRs.
         ("others", b"\xEC\x6C\xEE\x48\x0F\xC7\x0B\x48\x0F\xAB\x03\x0F\x32\x0F\x30\xFB\xF4\xC8\x10\x00\x1F\xC9\xEB\xE7"),

@@ -78,8 +78,11 @@ pub struct State {
     pub efer: u64,
     /// The debug registers, in this order: DR0 to DR3, DR6, DR7.
     pub debug: [u64; 6],
+    pub xcr0: u64,
     /// The area that FXSAVE writes, with all 16 XMM registers.
     pub fx: [u8; 512],
+    /// The upper halves of the YMM registers, as XSAVE writes them.
+    pub ymm_high: [u8; 256],
     pub activity: Activity,
     /// Interrupt shadow: the next instruction runs before any interrupt.
     pub has_shadow: bool,
@@ -113,7 +116,9 @@ impl Default for State {
             cr8: 0,
             efer: 0x500,
             debug: [0, 0, 0, 0, 0xFFFF_0FF0, 0x400],
+            xcr0: 1,
             fx,
+            ymm_high: [0; 256],
             activity: Activity::Running,
             has_shadow: false,
             pending: None,
@@ -131,6 +136,8 @@ pub enum BadState {
     Mode { cr0: u64, cr4: u64, efer: u64 },
     #[error("CR4 {cr4:#x} enables features that the software CPU does not support")]
     Features { cr4: u64 },
+    #[error("XCR0 {xcr0:#x} enables registers that this CPU model does not have")]
+    ExtendedControl { xcr0: u64 },
     #[error("RIP {rip:#x} is not a canonical address")]
     Address { rip: u64 },
 }

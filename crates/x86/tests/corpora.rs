@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use fastrand::Rng;
-use x86::fuzzing::{guest_code, seeds};
+use x86::fuzzing::{guest_code, seeds, translated_code};
 
 /// As in `vm::harness`, FARFORK_COUNT chooses the number of cases and FARFORK_SEED the seed.
 fn count_and_seed(quick: u64, full: u64) -> (u64, u64) {
@@ -15,10 +15,19 @@ fn count_and_seed(quick: u64, full: u64) -> (u64, u64) {
     (count, seed)
 }
 
-/// `FARFORK_BLESS=1` writes the corpus seeds.
 #[test]
 fn arbitrary_guest_code_stays_in_guest_memory() {
-    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus/guest_code");
+    replay_and_mutate("guest_code", guest_code, 10_000);
+}
+
+#[test]
+fn arbitrary_translated_code_stays_in_guest_memory() {
+    replay_and_mutate("translated_code", translated_code, 2_000);
+}
+
+/// `FARFORK_BLESS=1` writes the corpus seeds.
+fn replay_and_mutate(name: &str, target: fn(&[u8]), quick_rounds: u64) {
+    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus").join(name);
     if std::env::var_os("FARFORK_BLESS").is_some() {
         fs::create_dir_all(&corpus).unwrap();
         seeds().iter().for_each(|(name, bytes)| fs::write(corpus.join(name), bytes).unwrap());
@@ -26,8 +35,8 @@ fn arbitrary_guest_code_stays_in_guest_memory() {
     let mut paths: Vec<_> = fs::read_dir(corpus).unwrap().map(|entry| entry.unwrap().path()).collect();
     paths.sort();
     let entries: Vec<_> = paths.iter().map(|path| fs::read(path).unwrap()).collect();
-    entries.iter().for_each(|entry| guest_code(entry));
-    let (rounds, seed) = count_and_seed(10_000, 1_000_000);
+    entries.iter().for_each(|entry| target(entry));
+    let (rounds, seed) = count_and_seed(quick_rounds, 1_000_000);
     let mut rng = Rng::with_seed(seed);
     for round in 0..rounds {
         let mut code = if round % 2 == 0 { entries[rng.usize(..entries.len())].clone() } else { vec![0; rng.usize(8..80)] };
@@ -41,7 +50,7 @@ fn arbitrary_guest_code_stays_in_guest_memory() {
         } else {
             rng.fill(&mut code);
         }
-        guest_code(&code);
+        target(&code);
     }
     println!("held: {rounds} programs, mutated and of random bytes");
 }

@@ -15,6 +15,13 @@ fn a_loop_adds_up() {
 }
 
 #[test]
+fn hints_of_newer_cpus_do_nothing() {
+    // cldemote [rax]; prefetchit0 [rip]; prefetchit1 [rip]; prefetchwt1 [rax]; out 0x10, al
+    let code = [0x0F, 0x1C, 0x00, 0x0F, 0x18, 0x3D, 0, 0, 0, 0, 0x0F, 0x18, 0x35, 0, 0, 0, 0, 0x0F, 0x0D, 0x10, 0xE6, 0x10];
+    assert!(matches!(Machine::new(&code).cpu.run(), Exit::WritePort { port: 0x10, .. }));
+}
+
+#[test]
 fn a_fault_while_fetching_ahead_is_not_delivered() {
     // out 0x10, al
     let mut machine = Machine::new(&[0xE6, 0x10]);

@@ -1,4 +1,4 @@
-//! Decoded code that CPUs share through a file.
+//! Decoded and translated code that CPUs share through a file.
 
 mod machine;
 
@@ -6,37 +6,56 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
-use machine::{CODE, Machine, SIZE, map_shared, memfd};
-use x86::{BlockLog, Exit, LoggedBlock, SharedCode};
+use machine::{CODE, Engine, Machine, SIZE, memfd, use_shared};
+use x86::{BlockLog, Exit, LoggedBlock, SHARED_CODE_FILE_LEN};
 
 fn content(file: &File) -> Vec<u8> {
-    let mut bytes = vec![0; usize::try_from(file.metadata().unwrap().len()).unwrap()];
-    file.read_exact_at(&mut bytes, 0).unwrap();
+    // Every part of a file of shared code starts at a multiple of 4 MiB, and these tests use little of each.
+    let length = file.metadata().unwrap().len();
+    let mut bytes = Vec::new();
+    for start in (0..length).step_by(4 << 20) {
+        let mut part = vec![0; 256 << 10];
+        file.read_exact_at(&mut part, start).unwrap();
+        bytes.extend(part);
+    }
     bytes
 }
 
-/// Runs a machine until it writes to a port. Returns RAX, and the addresses of the blocks that it decoded itself.
-fn run(machine: &mut Machine) -> (u64, Vec<u64>) {
+/// Runs a machine until it writes to a port. Returns RAX, and the blocks that it has logged.
+fn run_with_log(machine: &mut Machine) -> (u64, Vec<LoggedBlock>) {
     let log = memfd(BlockLog::FILE_LEN);
     machine.cpu.log_blocks(BlockLog::map(&log).unwrap().into());
     let exit = machine.cpu.run();
     assert!(matches!(exit, Exit::WritePort { port: 0x10, .. }), "{exit:?}");
-    (machine.cpu.state().general[0], LoggedBlock::parse(&content(&log)).map(LoggedBlock::address).collect())
+    (machine.cpu.state().general[0], LoggedBlock::parse(&content(&log)).collect())
 }
 
-/// Decodes blocks from the memory of a new machine with this program.
-fn decode(program: &[u8], blocks: &[u64]) -> File {
+/// Like [`run_with_log`], but returns the addresses of the blocks.
+fn run(machine: &mut Machine) -> (u64, Vec<u64>) {
+    let (result, blocks) = run_with_log(machine);
+    (result, blocks.into_iter().map(LoggedBlock::address).collect())
+}
+
+/// Writes shared code for blocks, from the memory of a new machine with this program.
+fn share(program: &[u8], blocks: &[LoggedBlock]) -> File {
     let machine = Machine::new(program);
     let page = |address: u64| (address, <[u8; 4096]>::try_from(machine.read(address, 4096)).unwrap());
-    let pages: HashMap<_, _> = blocks.iter().filter(|at| **at < SIZE).map(|at| page(at & !0xFFF)).collect();
-    let file = memfd(SharedCode::FILE_LEN);
-    x86::decode_shared(blocks, |address| pages.get(&address), &file).unwrap();
+    let addresses = blocks.iter().map(|block| block.address()).filter(|at| *at < SIZE);
+    let pages: HashMap<_, _> = addresses.map(|at| page(at & !0xFFF)).collect();
+
+    let file = memfd(SHARED_CODE_FILE_LEN);
+    machine.cpu.write_shared_code(blocks, |address| pages.get(&address), &file).unwrap();
     file
+}
+
+/// Like [`share`], for blocks that are only to be decoded.
+fn decode(program: &[u8], addresses: &[u64]) -> File {
+    share(program, &addresses.iter().copied().map(LoggedBlock).collect::<Vec<_>>())
 }
 
 fn child(program: &[u8], code: &File) -> Machine {
     let mut machine = Machine::new(program);
-    machine.cpu.use_shared_code(map_shared(code).unwrap());
+    assert!(use_shared(&mut machine.cpu, code));
     machine
 }
 
@@ -175,7 +194,7 @@ fn links_into_a_flushed_cache_are_discarded() {
 fn code_from_an_unrelated_process_is_not_used() {
     let code = decode(sums(), &[CODE]);
     code.write_all_at(&[!content(&code)[0]], 0).unwrap();
-    assert!(map_shared(&code).is_none());
+    assert!(!use_shared(&mut Machine::new(sums()).cpu, &code));
 }
 
 #[test]
@@ -189,4 +208,91 @@ fn a_logged_block_is_recognized_only_in_the_same_code() {
         assert!(!block.is_in(&[0; 4096]));
     }
     assert_ne!(LoggedBlock::parse(&content(&log)).count(), 0);
+}
+
+/// A loop across two pages, which adds the last immediate 1,000 times.
+fn hot_loop() -> &'static [u8] {
+    program!(
+        "xor eax, eax",
+        "mov ecx, 1000",
+        "2: call 3f",
+        "dec ecx",
+        "jnz 2b",
+        "out 0x10, al",
+        ".skip 4096, 0xCC",
+        "3: add rax, 7",
+        "ret",
+    )
+}
+
+/// The number of bytes that a CPU has translated if it has only used shared units.
+const EXIT_STUB_BYTES: usize = 64;
+
+#[test]
+fn a_child_translates_nothing_that_is_shared() {
+    Engine::translator(4).run(|| {
+        let mut first = Machine::new(hot_loop());
+        let (sum, blocks) = run_with_log(&mut first);
+        assert!(sum == 7000 && first.cpu.translated_bytes() > EXIT_STUB_BYTES);
+
+        let code = share(hot_loop(), &blocks);
+        let before = content(&code);
+        let mut second = child(hot_loop(), &code);
+        assert_eq!(run(&mut second), (7000, vec![]));
+        assert_eq!(second.cpu.translated_bytes(), EXIT_STUB_BYTES);
+        assert!(content(&code) == before);
+    });
+}
+
+#[test]
+fn shared_units_are_not_used_for_other_or_modified_bytes() {
+    Engine::translator(4).run(|| {
+        let code = share(hot_loop(), &run_with_log(&mut Machine::new(hot_loop())).1);
+        let immediate = hot_loop().len() - 2;
+        let mut other = hot_loop().to_vec();
+        other[immediate] = 9;
+        assert_eq!(run(&mut child(&other, &code)).0, 9000);
+
+        let mut machine = child(hot_loop(), &code);
+        let start = machine.cpu.state();
+        for value in [7, 5, 7] {
+            if machine.read(CODE + immediate as u64, 1) != [value] {
+                machine.write(CODE + immediate as u64, &[value]);
+            }
+            machine.cpu.set_state(&start).unwrap();
+            assert_eq!(run(&mut machine).0, 1000 * u64::from(value));
+        }
+    });
+}
+
+#[test]
+fn a_shared_link_is_not_followed_if_the_pages_are_mapped_differently() {
+    const OTHER_PAGE: u64 = 0x30_0000;
+
+    Engine::translator(4).run(|| {
+        let code = share(hot_loop(), &run_with_log(&mut Machine::new(hot_loop())).1);
+        let mut other = hot_loop()[0x1000..].to_vec();
+        let immediate = other.len() - 2;
+        other[immediate] = 9;
+
+        // The page that the link assumes is still in RAM, unchanged.
+        let mut machine = child(hot_loop(), &code);
+        machine.write(OTHER_PAGE, &other);
+        machine.map(CODE + 0x1000, OTHER_PAGE | 7);
+        assert_eq!(run(&mut machine).0, 9000);
+    });
+}
+
+#[test]
+fn shared_code_is_used_with_and_without_a_translator_but_not_by_another_model() {
+    let translator = Engine::translator(4);
+    let blocks = translator.run(|| run_with_log(&mut Machine::new(hot_loop())).1);
+
+    for [writer, reader] in [[translator, Engine::INTERPRETER], [Engine::INTERPRETER, translator]] {
+        let code = writer.run(|| share(hot_loop(), &blocks));
+        assert_eq!(reader.run(|| run(&mut child(hot_loop(), &code)).0), 7000);
+
+        let Some(v3) = reader.with_v3() else { continue };
+        assert!(!v3.run(|| use_shared(&mut Machine::new(hot_loop()).cpu, &code)));
+    }
 }

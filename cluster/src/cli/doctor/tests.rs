@@ -114,7 +114,7 @@ fn missing_kvm_has_a_remedy() {
     host.cpu = Ok((Backend::Soft, Some(HostError::Missing { path: "/dev/kvm" })));
     let item = found(&host, "kvm");
     assert_eq!((item.status, item.found.contains("software CPU")), (Status::Warn, true));
-    assert!(item.remedy.is_some_and(|remedy| remedy.contains("30 to 50 times") && remedy.contains("kvm_intel")));
+    assert!(item.remedy.is_some_and(|remedy| remedy.contains("3 to 10 times") && remedy.contains("kvm_intel")));
     host.cpu = Ok((Backend::Soft, None));
     assert_eq!(found(&host, "kvm").status, Status::Ok);
 }

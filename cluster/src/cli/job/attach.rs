@@ -8,6 +8,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use types::ExitCode as Code;
+use types::profile::AVX_HINT;
 use uuid::Uuid;
 
 use super::display::Display;
@@ -187,17 +188,19 @@ fn code(job: &JobAnswer, unfetched: usize) -> Code {
     if is_all && unfetched == 0 { Code::Ok } else { Code::Partial }
 }
 
-/// Counts of the results that lack some of their task's output.
+/// Counts of the results that lack some of their task's output, and whether a task may need AVX.
 #[derive(Default)]
 pub(super) struct Incomplete {
     lost: Cell<usize>,
     cut: Cell<usize>,
+    needs_avx: Cell<bool>,
 }
 
 impl Incomplete {
     pub(super) fn record(&self, header: ResultHeader) {
         self.lost.update(|count| count + usize::from(header.is_output_lost));
         self.cut.update(|count| count + usize::from(header.cut_bytes > 0));
+        self.needs_avx.update(|needs_avx| needs_avx || header.needs_avx);
     }
 
     /// Says what is missing, and returns the number of results that count as incomplete.
@@ -210,6 +213,10 @@ impl Incomplete {
         let cut = self.cut.get();
         if cut > 0 {
             stderr_line!("the output or files of {cut} results were cut off: raise --output-limit of `farfork run`");
+        }
+
+        if self.needs_avx.get() {
+            stderr_line!("hint: {AVX_HINT}");
         }
         if allows_cuts { lost } else { lost + cut }
     }
@@ -302,5 +309,14 @@ mod tests {
         ] {
             assert_eq!(code(&job, unfetched), expected);
         }
+    }
+
+    #[test]
+    fn avx_hint_is_found_in_the_details_of_a_result() {
+        let needs_avx = |result: serde_json::Value| serde_json::from_value::<ResultHeader>(result).unwrap().needs_avx;
+
+        assert!(needs_avx(serde_json::json!({ "task": 0, "detail": format!("a file is missing; {AVX_HINT}") })));
+        assert!(!needs_avx(serde_json::json!({ "task": 0, "detail": "a file is missing" })));
+        assert!(!needs_avx(serde_json::json!({ "task": 0, "status": 132 })));
     }
 }

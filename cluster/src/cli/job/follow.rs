@@ -9,8 +9,9 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 use tokio::time::{Instant, sleep, timeout};
+use types::profile::AVX_HINT;
 use uuid::Uuid;
 
 use super::error::JobError;
@@ -165,6 +166,13 @@ pub(super) struct ResultHeader {
     /// Bytes of output and files that exceeded the job's limit.
     #[serde(default)]
     pub(super) cut_bytes: u64,
+    /// Whether the details say that the task's program may need AVX.
+    #[serde(default, rename = "detail", deserialize_with = "has_avx_hint")]
+    pub(super) needs_avx: bool,
+}
+
+fn has_avx_hint<'de, D: Deserializer<'de>>(detail: D) -> Result<bool, D::Error> {
+    Ok(Option::<String>::deserialize(detail)?.is_some_and(|detail| detail.contains(AVX_HINT)))
 }
 
 impl<'a> Follower<'a> {

@@ -35,6 +35,7 @@ pub(super) async fn run(
     guest.spawn(Spawn { program, tag: None, deadline_ms: Some(milliseconds(timeout)) }).await?;
     let FromAgent::Started { pid } = guest.receiver.receive().await? else { return Err(GuestError::Unexpected.into()) };
     let mut printed = Printed::default();
+    let mut needs_avx = false;
     let (field, outcome) = loop {
         let Some(heard) = call.cancellation.run_until_cancelled(guest.receiver.receive()).await else {
             return kill(context, machine, pid).await.map(|()| Value::Null);
@@ -42,8 +43,13 @@ pub(super) async fn run(
         match heard {
             Ok(FromAgent::Stdout(bytes)) => printed.add(false, &bytes),
             Ok(FromAgent::Stderr(bytes)) => printed.add(true, &bytes),
-            Ok(FromAgent::Exited(Exit::Status(status))) => break ("status", json!(status)),
-            Ok(FromAgent::Exited(Exit::Signal(signal))) => break ("status", json!(format!("ended by signal {signal}"))),
+            Ok(FromAgent::Exited(exit)) => {
+                needs_avx = crate::cli::exec::needs_avx(machine, exit, context).await;
+                match exit {
+                    Exit::Status(status) => break ("status", json!(status)),
+                    Exit::Signal(signal) => break ("status", json!(format!("ended by signal {signal}"))),
+                }
+            }
             Ok(FromAgent::Overdue) => break ("status", json!(format!("killed after {} s", timeout.as_secs_f64()))),
             Ok(_) => {}
             Err(error) => break ("error", json!(CliError::from(error).body())),
@@ -51,6 +57,9 @@ pub(super) async fn run(
     };
     let mut result = json!({ "machine": machine, "stdout": text(&printed.stdout), "stderr": text(&printed.stderr) });
     result[field] = outcome;
+    if needs_avx {
+        result["hint"] = json!(types::profile::AVX_HINT);
+    }
     Ok(result)
 }
 

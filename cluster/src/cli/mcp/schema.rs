@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use api::wire::MergeSide;
+use api::wire::{MergeSide, ModelChoice};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use utoipa::{PartialSchema, ToSchema};
@@ -74,6 +74,9 @@ pub(super) enum Tool {
         vcpus: Option<u64>,
         /// Disk size, such as `40GiB`.
         disk: Option<String>,
+        /// CPU model. Programs that need AVX die of SIGILL on `x86-64-v2`, and run on `x86-64-v3`.
+        #[schema(inline)]
+        cpu_model: Option<ModelChoice>,
     },
     /// Copies a running machine as it is now, with its processes, memory and files, and returns the IDs of the copies.
     Branch {

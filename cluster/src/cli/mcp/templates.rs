@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Seek};
 
-use api::wire::{BuildSource, BuildStart, ClusterBuildRequest, DeriveRequest, DockerfileSource};
+use api::wire::{BuildSource, BuildStart, ClusterBuildRequest, DeriveRequest, DockerfileSource, ModelChoice};
 use dockerfile::{Dockerfile, Plan};
 use serde_json::{Value, json};
 
@@ -41,11 +41,15 @@ pub(super) async fn build(
     name: String,
     source: Source,
     sizes: Sizes,
+    cpu_model: ModelChoice,
     start: BuildStart,
 ) -> Result<Value, CliError> {
     let (images, from, files) = match source {
         Source::Template(_) if sizes != Sizes::default() => {
             return Err(invalid_arguments("a template keeps the size of `from`; give the size to `fork` instead"));
+        }
+        Source::Template(_) if !cpu_model.is_host() => {
+            return Err(invalid_arguments("a template keeps the CPU model of `from`; build it from `image` or `dockerfile`"));
         }
         Source::Template(base) => {
             let BuildStart { warm, ready, main, network, allow_secrets, allow_connections, deadline_ms, .. } = start;
@@ -76,6 +80,7 @@ pub(super) async fn build(
         memory_bytes,
         vcpus,
         disk_bytes,
+        cpu_model,
         start,
         ..ClusterBuildRequest::of(from)
     };

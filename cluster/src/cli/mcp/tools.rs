@@ -96,10 +96,11 @@ impl Tools<'_> {
                 let machines: Vec<_> = forked.children.iter().map(|child| json!({ "id": child.id })).collect();
                 self.fork_result(call, &forked, Ok(machines)).await
             }
-            Tool::BuildTemplate { name, image, dockerfile, files, from, warm, ready, main, ram, vcpus, disk } => {
+            Tool::BuildTemplate { name, image, dockerfile, files, from, warm, ready, main, ram, vcpus, disk, cpu_model } => {
                 let start = BuildStart { warm, ready, main, network: self.arguments.network, ..BuildStart::default() };
                 let source = Source::of(image, dockerfile, files, from)?;
-                let building = templates::build(context, name, source, sizes(ram, vcpus, disk)?, start);
+                let building =
+                    templates::build(context, name, source, sizes(ram, vcpus, disk)?, cpu_model.unwrap_or_default(), start);
                 call.cancellation.run_until_cancelled(building).await.unwrap_or(Ok(Value::Null))
             }
             Tool::Branch { machine, count, vary, name } => self.branch(call, &machine, count.unwrap_or(1), &vary, name).await,

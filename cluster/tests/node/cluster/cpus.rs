@@ -6,7 +6,8 @@ use types::profile::CpuidEntry;
 use vm::harness::{files, host, other_cpu};
 
 use super::stage::Cluster;
-use crate::support::eventually;
+use crate::linux::{exec, sh};
+use crate::support::{eventually, ids};
 
 #[test]
 fn machines_are_placed_on_nodes_with_a_compatible_cpu() {
@@ -85,4 +86,37 @@ fn images_from_before_a_host_update_run_on_all_nodes() {
         let explained = cluster.node(0).cli(&["explain", "before", "-n", "4", "--output", "json"]);
         explained.code == Some(0) && !explained.out.contains("a different CPU")
     });
+}
+
+#[test]
+fn a_new_cluster_builds_x86_64_v3_by_default_and_runs_both_models() {
+    if !vm::host::can_emulate_v3() {
+        println!("skipped: this host's CPU has no AVX2");
+        return;
+    }
+    let mut cluster = Cluster::unstarted("cpus-v3", 2);
+    cluster.node_args = vec!["--cpu=soft".to_owned()];
+    let cluster = cluster.joined(1);
+
+    // The node that has joined takes the default from the cluster.
+    let node = cluster.node(1);
+    node.json(&["template", "build", "new", "--memory", "64MiB"]);
+    node.json(&["template", "build", "old", "--memory", "64MiB", "--cpu-model", "x86-64-v2"]);
+
+    for (template, has_avx2) in [("new", true), ("old", false)] {
+        let parent = ids(&node.json(&["fork", template, "--on", "node-1"])["children"]).remove(0);
+        let child = ids(&node.json(&["branch", &parent, "--on", "node-0"])["children"]).remove(0);
+        assert_eq!(sh(node, &child, "cat /proc/cpuinfo").contains(" avx2"), has_avx2, "{template}");
+
+        let killed = exec(node, &child, "kill -ILL $$");
+        assert_eq!(killed.code, Some(132), "{killed:?}");
+        assert_eq!(killed.err.contains("--cpu-model x86-64-v3"), !has_avx2, "{killed:?}");
+
+        let job = node.cli(&["run", template, "--count", "1", "--", "sh", "-c", "exit 132"]);
+        assert_eq!(job.code, Some(5), "{job:?}");
+        assert_eq!(job.err.contains("--cpu-model x86-64-v3"), !has_avx2, "{job:?}");
+    }
+
+    let failed = node.cli(&["template", "build", "derived", "--from", "old", "--warm", "kill -ILL $$"]);
+    assert!(failed.code != Some(0) && failed.err.contains("--cpu-model x86-64-v3"), "{failed:?}");
 }

@@ -33,6 +33,7 @@ mod shared_code;
 mod spares;
 mod stock;
 mod stories;
+mod translator;
 mod uniqueness;
 mod vcpus;
 mod volumes;
@@ -80,6 +81,12 @@ pub(super) fn provide(node: &Node, template: Shared) -> PathBuf {
 fn provide_with(node: &Node, name: &str, arguments: &[&str]) -> PathBuf {
     let facts = node.http("GET", "/v1/node", b"").json();
     let cpu = facts["cpu"]["kind"].as_str().unwrap();
+
+    // Standalone nodes and new clusters differ in their default model, but share the cache.
+    let needs_model = cpu == "soft" && !arguments.iter().any(|word| word.starts_with("--cpu-model") || *word == "--from");
+    let model: &[&str] = if needs_model { &["--cpu-model=x86-64-v2"] } else { &[] };
+    let arguments = &[arguments, model].concat()[..];
+
     let mut is_there = false;
     let kept = kept(name, arguments, cpu, |new| {
         let arguments = [&["template", "build", name][..], arguments].concat();

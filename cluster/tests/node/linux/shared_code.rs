@@ -1,4 +1,4 @@
-//! Decoded code that children share on the software CPU.
+//! Decoded and translated code that children share on the software CPU.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -32,7 +32,7 @@ fn files(node: &Node, name: &str) -> BTreeSet<u64> {
     metadata(node, name).iter().map(MetadataExt::ino).collect()
 }
 
-/// Checks that the workers' mappings of shared code are private, not executable, and of sealed files. Returns their inodes.
+/// Checks that the workers' mappings of shared code are private, not both writable and executable, and of sealed files. Returns their inodes.
 fn mapped(node: &Node) -> Vec<u64> {
     let mut inodes = Vec::new();
     for pid in family(node.pid().as_raw_pid()) {
@@ -40,11 +40,11 @@ fn mapped(node: &Node) -> Vec<u64> {
             fs::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default().lines().filter(|line| line.contains(CODE))
         {
             let fields: Vec<&str> = line.split_whitespace().collect();
-            assert_eq!(fields[1], "rw-p", "{line}");
+            assert!(["rw-p", "r-xp"].contains(&fields[1]), "{line}");
             // A spare worker may have exited meanwhile.
             let Ok(file) = File::options().write(true).open(format!("/proc/{pid}/map_files/{}", fields[0])) else { continue };
             assert_eq!(file.write_at(&[0], 0).unwrap_err().raw_os_error(), Some(rustix::io::Errno::PERM.raw_os_error()));
-            inodes.push(fields[4].parse().unwrap());
+            inodes.extend((fields[1] == "rw-p").then(|| fields[4].parse::<u64>().unwrap()));
         }
     }
     inodes

@@ -5,6 +5,7 @@ use std::fmt;
 use control::place;
 use serde::{Deserialize, Serialize};
 use types::CpuProfile;
+use types::profile::X86_64_V3;
 use utoipa::ToSchema;
 
 /// CPU as guests see it. An image runs on nodes with the same vendor, family and model that can provide its features.
@@ -30,6 +31,14 @@ pub fn cpu_kind(cpu: &CpuProfile) -> &'static str {
     if cpu.is_software() { place::IN_SOFTWARE } else { "kvm" }
 }
 
+impl Cpu {
+    /// Returns whether this is the model x86-64-v2, which has no AVX.
+    #[must_use]
+    pub fn lacks_avx(&self) -> bool {
+        self.kind == place::IN_SOFTWARE && self.model == CpuProfile::V2_MODEL
+    }
+}
+
 impl From<&CpuProfile> for Cpu {
     fn from(cpu: &CpuProfile) -> Self {
         let CpuProfile { vendor, family, model, cpuid, tsc_khz } = cpu;
@@ -49,6 +58,9 @@ impl fmt::Display for Cpu {
         let Self { kind, vendor, family, model, features, tsc_khz } = self;
         let features: String = features.chars().take(8).collect();
         match kind.as_str() {
+            place::IN_SOFTWARE if *model == CpuProfile::V3_MODEL => {
+                write!(f, "the software CPU ({X86_64_V3}), features {features}")
+            }
             place::IN_SOFTWARE => write!(f, "the software CPU, features {features}"),
             _ => write!(f, "KVM: {vendor} family {family} model {model}, features {features}, at {tsc_khz} kHz"),
         }

@@ -7,17 +7,21 @@ use utoipa::ToSchema;
 
 use super::Image;
 
-/// CPU model that the guests of a template see: `host` is the node's own CPU, `x86-64-v2` the portable one.
+/// CPU model that the guests of a template see: `host` is the node's default; `x86-64-v2` and `x86-64-v3` are portable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum, ToSchema)]
 pub enum ModelChoice {
-    /// The node's own CPU; other nodes must have the same one to run machines of the template
+    /// On KVM the node's own CPU, which other nodes must have too; on the software CPU the node's --default-cpu-model
     #[default]
     #[serde(rename = "host")]
     Host,
-    /// The portable CPU, which the software CPU provides on every host, and KVM where it can
+    /// The portable CPU without AVX, which the software CPU provides on every host, and KVM where it can
     #[serde(rename = "x86-64-v2")]
     #[value(name = "x86-64-v2")]
     Portable,
+    /// The portable CPU with AVX2, FMA and BMI, for hosts that have them
+    #[serde(rename = "x86-64-v3")]
+    #[value(name = "x86-64-v3")]
+    PortableV3,
 }
 
 impl ModelChoice {

@@ -253,7 +253,9 @@ impl Catalog<'_> {
         let base = base.and_then(|key| self.state.images.get(key));
         self.rank(|id, node| {
             let mut profiles = holders.iter().filter_map(|holder| self.node(*holder)).map(|holder| &holder.facts.profile);
-            let is_foreign = profiles.all(|profile| *profile != node.facts.profile);
+            // Nodes with one profile can differ in their further CPUs, such as x86-64-v3.
+            let lacks_cpu = base.is_some_and(|image| node.facts.check_runs(&image.facts.profile).is_err());
+            let is_foreign = lacks_cpu || profiles.all(|profile| *profile != node.facts.profile);
             let lacks_base = base.is_none_or(|image| image.settled().all(|holder| holder != id));
             let is_suitable = !is_foreign && node.has_disk_space(MACHINE_FREE_BYTES_MIN);
             (!holders.contains(&id)).then(|| (is_suitable, (is_foreign, lacks_base, hash(&format!("{machine}{id}")))))

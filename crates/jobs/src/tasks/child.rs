@@ -8,6 +8,7 @@ use control::state::Outcome;
 use node::registry::Exit;
 use node::{NodeError, Service};
 use tokio::time::Instant;
+use types::profile::{AVX_HINT, SIGILL_STATUS};
 use types::{MachineId, Reason};
 
 use super::{Assignment, Batch, Tasks};
@@ -156,7 +157,12 @@ impl Tasks {
         let job = assignment.of.job.to_string();
         let context = TaskContext { job: &job, task: assignment.of.task, attempt: assignment.attempt };
         let guest = session.guest.insert(self.connect(id).await?);
-        session.done = Some(perform(guest, &batch.payload, context, &assignment.log).await?);
+        let done = perform(guest, &batch.payload, context, &assignment.log).await?;
+        if done.status == SIGILL_STATUS && self.host.service().machines().lacks_avx(id) {
+            assignment.log.note(AVX_HINT.to_owned());
+        }
+        session.done = Some(done);
+
         session.collection.run(guest, &batch.payload, &assignment.log).await
     }
 

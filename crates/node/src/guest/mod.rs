@@ -11,6 +11,7 @@
 pub mod blocking;
 pub mod identity;
 pub mod network;
+pub mod sigill;
 pub mod start;
 pub mod template;
 

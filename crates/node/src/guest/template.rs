@@ -16,10 +16,12 @@ use agent::protocol::{
     ToAgent,
 };
 pub use api::wire::Stage;
+use types::profile::AVX_HINT;
 use types::{MachineId, MemorySize};
 
 use super::blocking::{AgentError, BlockingClient, unexpected};
 use super::network::Link;
+use super::sigill::is_illegal_instruction;
 use super::{guest_error, identity, last_lines, start};
 use crate::engine::{EngineError, ErrorKind};
 use api::wire::ModelChoice;
@@ -121,6 +123,10 @@ pub trait Parent {
     /// Returns the flag that cancels the build, if it can be cancelled.
     fn cancel_flag(&self) -> Option<&AtomicBool> {
         None
+    }
+    /// Returns whether the machine is known to have the CPU model x86-64-v2.
+    fn lacks_avx(&self) -> bool {
+        false
     }
 }
 
@@ -243,6 +249,7 @@ pub(crate) fn wait_until_ready(
         if started.elapsed() > deadline || failure.is_some_and(|(_, since)| since.elapsed() > READY_GRACE) {
             if let Some((exit, _)) = failure {
                 error.message.push_str(&format!("\nthe background program {}", describe(exit)));
+                error.remedy = remedy_for(parent, exit).to_owned();
             } else {
                 error.message.push_str(&format!("\nthe guest was not ready within {} s", deadline.as_secs()));
             }
@@ -334,7 +341,11 @@ fn run(parent: &dyn Parent, step: &str, program: &Exec, deadline: Duration) -> R
         arguments => arguments.join(" "),
     };
     let message = format!("{step}: `{command}` {how}; output:\n  {}", output.trim_end().replace('\n', "\n  "));
-    Err(EngineError { kind: ErrorKind::Guest, message, remedy: "fix the command and build again".to_owned() })
+    Err(EngineError { kind: ErrorKind::Guest, message, remedy: remedy_for(parent, exit).to_owned() })
+}
+
+fn remedy_for(parent: &dyn Parent, exit: Exit) -> &'static str {
+    if is_illegal_instruction(exit) && parent.lacks_avx() { AVX_HINT } else { "fix the command and build again" }
 }
 
 fn describe(exit: Exit) -> String {

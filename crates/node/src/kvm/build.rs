@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use types::{DiskSize, EXTENT_LEN, EXTENT_SIZE, ExtentIndex, MachineId, Tenant};
 use uuid::Uuid;
 use vm::Class;
-use vm::class::Devices;
+use vm::class::{CpuModel, Devices};
 use vm::disk::{Base, Disk, Importer};
 use vm::image::Image;
 use vm::linux::{self, Kernel};
@@ -172,6 +172,7 @@ impl KvmEngine {
             (None, ModelChoice::Portable) => {
                 class.with_cpu(host.portable().map_err(|error| unfit(error.to_string(), error.remedy()))?)
             }
+            (None, ModelChoice::PortableV3) => class.with_cpu(CpuModel::PortableV3),
         };
         host.check_class(class).map_err(|error| unfit(error.to_string(), error.remedy()))?;
         Ok(class)
@@ -204,6 +205,10 @@ impl Parent for Cancellable<'_> {
     fn cancel_flag(&self) -> Option<&AtomicBool> {
         Some(self.is_cancelled)
     }
+
+    fn lacks_avx(&self) -> bool {
+        self.parent.lacks_avx()
+    }
 }
 
 impl Parent for Jailed {
@@ -220,6 +225,10 @@ impl Parent for Jailed {
 
     fn console(&self) -> Vec<u8> {
         Self::console(self).unwrap_or_default().0
+    }
+
+    fn lacks_avx(&self) -> bool {
+        self.cpu().is_some_and(|cpu| cpu.lacks_avx())
     }
 }
 

@@ -65,8 +65,10 @@ const EPOCH: u64 = 1;
 /// Work that a node does in advance, so that children start sooner.
 #[derive(Clone, Copy, Debug)]
 pub struct Preparation {
-    /// Whether the children of an image share decoded code on the software CPU.
+    /// Whether the children of an image share decoded and translated code on the software CPU.
     pub shares_code: bool,
+    /// Whether the software CPU translates hot code.
+    pub translator: vm::Translator,
     /// Maximum number of spare children of a template.
     pub spare_children: u64,
 }
@@ -90,6 +92,9 @@ pub fn open(
     let mut settings = Settings::new("/proc/self/exe", [OsString::from("zygote")]);
     settings.groups = groups::open(data);
     settings.shares_code = preparation.shares_code;
+    if host.backend() == vm::Backend::Soft {
+        settings.translator = preparation.translator.on_this_host();
+    }
     limitations::log(&host);
     // Machines leave more space than the store does, so that a machine can still be paused after others have filled the disk.
     let (directory, limit_bytes) = (data.path().to_owned(), storage.machine_disk_bytes);

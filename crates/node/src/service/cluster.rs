@@ -57,8 +57,8 @@ impl Service {
         spec.limit_bytes.unwrap_or_else(|| expected_dirty(image.facts.ram_bytes))
     }
 
-    /// Returns the known CPU profiles that this node can present to guests, other than the host's profile and the portable
-    /// profile.
+    /// Returns the known CPU profiles that this node can present to guests, other than the host's profile and
+    /// x86-64-v2.
     #[must_use]
     pub fn further_cpus(&self) -> Vec<CpuProfile> {
         self.engine.host().map_or_else(Vec::new, vm::Host::further_cpus)

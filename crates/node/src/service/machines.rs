@@ -255,6 +255,18 @@ impl Machines {
         self.registry.machine(id).ok()
     }
 
+    /// Returns the CPU that the guests of a class see.
+    #[must_use]
+    pub fn cpu_of(&self, class: vm::Class) -> types::CpuProfile {
+        self.engine.host().and_then(|host| host.profile_of(class)).unwrap_or_else(|| self.engine.cpu())
+    }
+
+    /// Returns whether a machine has the CPU model x86-64-v2.
+    #[must_use]
+    pub fn lacks_avx(&self, id: MachineId) -> bool {
+        self.known(id).is_some_and(|machine| self.cpu_of(machine.class).lacks_avx())
+    }
+
     /// Forgets a machine that has ended here, so that its ID can be used again.
     pub fn forget_ended(&self, guard: &MachineGuard) {
         self.registry.forget_ended(guard.id());

@@ -132,7 +132,9 @@ fn variant_that_runs_on_every_node_is_preferred() {
         let oci = Oci::new(work.path().join("oci"));
         let entries: Vec<Value> = variants.iter().map(|name| variant(&oci, name)).collect();
         assert_eq!(chosen(&oci.end(&entries), ""), expected);
-        assert_eq!(warnings().contains("is built for linux/amd64/v3"), expected == "v3");
+        let warnings = warnings();
+        assert_eq!(warnings.contains("is built for linux/amd64/v3"), expected == "v3");
+        assert_eq!(warnings.contains("--cpu-model x86-64-v3"), expected == "v3");
     }
 }
 

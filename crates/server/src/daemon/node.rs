@@ -4,6 +4,7 @@ use std::io::{self, Read};
 use std::sync::Arc;
 
 use ::node::audit::Audit;
+use ::node::cpu::default_model;
 use ::node::{DataDirectory, Service};
 use builds::BuildSettings;
 use rustix::fs::Mode;
@@ -55,6 +56,9 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
     let listening = network.listening;
     // A fake engine must not contact the registries that generated requests name.
     let runs_guests = engine.host().is_some();
+    let model_of_cluster = cluster.as_ref().and_then(|parts| parts.member.root.cpu_model());
+    let default_cpu_model =
+        engine.host().map(|host| default_model(host, settings.default_cpu_model, model_of_cluster.as_deref()));
     let service = Service::start(engine, Some(network));
     if cluster.is_none() && !settings.labels.is_empty() {
         tracing::warn!("--label has no effect: this node is not in a cluster");
@@ -85,6 +89,7 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
                 directory: data.path().join("builds"),
                 guests: settings.guests.clone(),
                 allows_private: settings.build_private_addresses,
+                default_cpu_model: default_cpu_model.unwrap_or_default(),
             });
         }
         app.services().bases.start();

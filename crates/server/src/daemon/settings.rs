@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use ::node::cpu::SoftwareModel;
 use ::node::{CpuChoice, NetworkSettings, StorageSettings};
 use control::Timing;
 
@@ -16,6 +17,8 @@ pub struct Settings {
     pub data: PathBuf,
     /// CPU backend that runs guests.
     pub cpu: CpuChoice,
+    /// Model of the templates that are built on the software CPU without a choice, instead of the cluster's.
+    pub default_cpu_model: Option<SoftwareModel>,
     /// Work that is done in advance of forks.
     pub preparation: ::node::kvm::Preparation,
     /// Users of the host who may use the socket, besides root and the node's own user.

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use kvm_bindings::{CpuId, KVM_API_VERSION, KVM_MAX_CPUID_ENTRIES};
 use kvm_ioctls::{Cap, Kvm};
+use x86::cpuid::Model;
 
 use super::given::{Asked, answers};
 use super::kvm::{Failed, HYPERVISOR, KVM_FEATURES_LEAF, TSC_DEADLINE, immunities, listed_msrs, restorable, scratch};
@@ -40,12 +41,18 @@ const COUNTERS_LEAF: u32 = 0xA;
 /// CPUID leaf 7, ECX: UMONITOR, UMWAIT and TPAUSE.
 const WAITPKG: u32 = 1 << 5;
 
-/// Opens the software CPU backend.
+/// Opens the software CPU backend. Its own CPU is x86-64-v2 on every host, which nodes of all releases can run.
 pub(super) fn open_soft() -> (Maker, HostFacts, Given) {
-    let cpu = soft::guest_cpu();
+    let cpu = soft::guest_cpu(Model::V2);
     let given = Given::new(Some(cpu.cpuid.clone()), None, None);
-    let facts = HostFacts { portable: Ok(cpu.clone()), cpu, memory_bytes: host_memory(), emulates_ring_0: false };
-    (Maker::Soft { host_khz: host_tsc_khz() }, facts, given)
+    let facts = HostFacts {
+        portable: Ok(cpu.clone()),
+        portable_v3: portable::v3_in_software(),
+        cpu,
+        memory_bytes: host_memory(),
+        emulates_ring_0: false,
+    };
+    (Maker::Soft { host_khz: host_tsc_khz(), translator: super::Translator::default() }, facts, given)
 }
 
 /// Opens the KVM device and queries its capabilities. Creates a scratch VM to find out which MSRs can be restored.
@@ -80,7 +87,8 @@ pub(super) fn open_kvm(path: &'static str) -> Result<(Maker, HostFacts, Given), 
     let (scratch_vm, scratch) = scratch(&kvm, &cpuid).map_err(failed)?;
     let msrs = restorable(&scratch, &listed_msrs(&kvm).map_err(failed)?);
     let tsc_khz = scratch.get_tsc_khz().map_err(query("KVM_GET_TSC_KHZ"))?;
-    let portable = portable::on_kvm((&kvm, &scratch_vm), &cpuid, tsc_khz, emulates_ring_0);
+    let portable_v3 = portable::on_kvm(Model::V3, (&kvm, &scratch_vm), &cpuid, tsc_khz, emulates_ring_0);
+    let portable = portable::on_kvm(Model::V2, (&kvm, &scratch_vm), &cpuid, tsc_khz, emulates_ring_0);
     // Version 1 images do not record their CPUID table, so remember it for them: their guests saw `offered`, but their profile
     // was computed from `supported`, which lacks the added hypervisor bit.
     let legacy = (profile(&supported, tsc_khz, emulates_ring_0), offered.clone());
@@ -100,7 +108,7 @@ pub(super) fn open_kvm(path: &'static str) -> Result<(Maker, HostFacts, Given), 
         }
     }
 
-    Ok((maker, HostFacts { cpu, portable, memory_bytes: host_memory(), emulates_ring_0 }, given))
+    Ok((maker, HostFacts { cpu, portable, portable_v3, memory_bytes: host_memory(), emulates_ring_0 }, given))
 }
 
 /// Returns KVM's supported CPUID table without asynchronous page faults.

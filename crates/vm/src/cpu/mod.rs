@@ -29,7 +29,9 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use types::CpuProfile;
 use types::profile::CpuidEntry;
+use x86::cpuid::Model;
 
+pub use self::soft::Translator;
 use crate::facts::{HostError, HostFacts};
 use crate::sys;
 pub(crate) use crate::sys::kick::Kicker;
@@ -55,13 +57,13 @@ pub(crate) struct GuestCpu {
 impl GuestCpu {
     /// Returns the description of this CPU that images record.
     pub(crate) fn of_images(self: &Arc<Self>) -> ImageCpu {
-        // Images need not record the software CPU's CPUID table, because it is built into every version of farfork.
+        // Images need not record the software CPU's CPUID tables, because they are built into farfork.
         let leaves = if self.profile.is_software() && self.is_known() { Vec::new() } else { given::answers(&self.cpuid) };
         ImageCpu { profile: self.profile.clone(), leaves, _kept: Some(Arc::clone(self)) }
     }
 
     fn is_known(&self) -> bool {
-        self.profile == soft::guest_cpu().profile
+        [Model::V2, Model::V3].into_iter().any(|model| self.profile == soft::guest_cpu(model).profile)
     }
 }
 
@@ -104,8 +106,8 @@ impl fmt::Display for Backend {
 pub(crate) enum Maker {
     /// `/dev/kvm`, opened.
     Kvm(Kvm),
-    /// The software CPU, which only needs to know the rate of this host's time stamp counter.
-    Soft { host_khz: u32 },
+    /// The software CPU, with the rate of this host's time stamp counter.
+    Soft { host_khz: u32, translator: Translator },
 }
 
 impl Maker {
@@ -126,7 +128,7 @@ impl Maker {
     pub(crate) fn try_clone(&self) -> io::Result<Self> {
         match self {
             Self::Kvm(kvm) => Ok(Self::inherited(sys::borrow_fd(kvm).try_clone_to_owned()?)),
-            Self::Soft { host_khz } => Ok(Self::Soft { host_khz: *host_khz }),
+            &Self::Soft { host_khz, translator } => Ok(Self::Soft { host_khz, translator }),
         }
     }
 

@@ -119,7 +119,7 @@ impl Vcpu {
     pub(crate) fn xcrs(&self) -> Result<kvm_xcrs, CallError> {
         match self {
             Self::Kvm(vcpu) => vcpu.get_xcrs().map_err(failed("KVM_GET_XCRS")),
-            Self::Soft(_) => Ok(kvm_xcrs::default()),
+            Self::Soft(vcpu) => Ok(vcpu.xcrs()),
         }
     }
 

@@ -46,7 +46,7 @@ impl Vm {
                 vm.create_pit2(pit).map_err(failed("KVM_CREATE_PIT2"))?;
                 Ok(Self::Kvm(vm))
             }
-            Maker::Soft { host_khz } => Ok(Self::Soft(SoftVm::new(*host_khz, slots, vcpus))),
+            Maker::Soft { host_khz, translator } => Ok(Self::Soft(SoftVm::new(*host_khz, *translator, slots, vcpus))),
         }
     }
 

@@ -241,10 +241,10 @@ pub(crate) fn limit_address_space(jail: &Jail, class: Class) -> io::Result<()> {
         return Ok(());
     }
     // A worker that decodes shared code writes a file for it instead.
-    let file_bytes = Some(class.memory().bytes().max(x86::SharedCode::FILE_LEN as u64));
+    let file_bytes = Some(class.memory().bytes().max(x86::SHARED_CODE_FILE_LEN as u64));
     rustix::process::setrlimit(Resource::Fsize, Rlimit { current: file_bytes, maximum: file_bytes })?;
-    // Each software CPU maps its own and the shared decoded code.
-    let most = class.memory().bytes() + (224 << 20) + u64::from(class.vcpu_count()) * (32 << 20);
+    // Each software CPU maps its own and the shared code, decoded and translated, and its own translated code twice.
+    let most = class.memory().bytes() + (224 << 20) + u64::from(class.vcpu_count()) * (256 << 20);
     Ok(rustix::process::setrlimit(Resource::As, Rlimit { current: Some(most), maximum: Some(most) })?)
 }
 

@@ -118,7 +118,7 @@ const DISK_SOCKET: &[(&str, u64)] = &[("STDIN_FILENO", 0)];
 const MAPPABLE: (&str, u64) = ("the page file or a sealed layer", 1);
 const READABLE: &[(&str, u64)] = &[("62", PAGEMAP_FD as u64), ("STDOUT_FILENO", MAPPABLE.1)];
 const CHECK: &[(&str, u64)] = &[("F_GETFD", 1)];
-const RELEASE_MEMORY: &[(&str, u64)] = &[("MADV_DONTNEED", 4)];
+const RELEASE_MEMORY: &[(&str, u64)] = &[("MADV_DONTNEED", 4), ("MADV_REMOVE", 9)];
 const DISK_CACHE: (&str, u64) = ("the disk cache", DISK_CACHE_FD as u64);
 const MAPPING_FLAGS: &[(&str, u64)] = &[("MADV_DONTFORK", 10), ("MADV_DOFORK", 11), ("MADV_NOHUGEPAGE", 15)];
 
@@ -139,7 +139,7 @@ pub const VCPU: &[Allowed] = &[
         madvise,
         SYS_madvise,
         OneOf(2, RELEASE_MEMORY),
-        "frees pages that the guest reports as free, and the software CPU's decoded code while the guest is idle"
+        "frees pages that the guest reports as free, and the software CPU's decoded and translated code"
     ),
     allowed!(rt_sigreturn, SYS_rt_sigreturn, Any, "returns from the signal that kicks the vCPU out of the guest"),
     allowed!(tgkill, SYS_tgkill, Kick(2), "kicks the other vCPUs out of the guest when the machine stops"),
@@ -262,7 +262,8 @@ pub const ZYGOTE: &[Allowed] = &[
         "creates the userfaultfds of a machine on the software CPU, before its guest runs"
     ),
     allowed!(mmap, SYS_mmap, Any, "builds a shell and maps an image"),
-    allowed!(mprotect, SYS_mprotect, Any, "sets up the stacks of a worker's threads"),
+    allowed!(mprotect, SYS_mprotect, Any, "sets up the stacks of a worker's threads, and the software CPU's memory"),
+    allowed!(mremap, SYS_mremap, OneOf(1, &[("0", 0)]), "maps the software CPU's private code a second time, for writing"),
     allowed!(
         rt_sigaction,
         SYS_rt_sigaction,

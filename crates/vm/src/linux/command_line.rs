@@ -19,9 +19,9 @@ const EMULATED: &str = "earlyprintk=ttyS0 highres=off lpj=1000000 mitigations=of
 const NO_AVX: &str = "GLIBC_TUNABLES=glibc.cpu.hwcaps=-AVX512F,-AVX512VL,-AVX512BW,-AVX512DQ,-AVX512CD,-AVX2,-AVX,-XSAVE,-XSAVEC,\
                       -AVX_Fast_Unaligned_Load";
 /// On the software CPU, mapping a page costs almost as much as a page fault, so a fault maps 4 pages of a file instead of 16.
-/// Processes then start in a fifth fewer instructions. Only farfork's kernel has this option. The kernel's CPU mitigations have no
-/// effect in an interpreter. Further CPUs start one at a time, because the software CPU runs their trampoline in one piece and
-/// cannot wait there for the lock that another holds.
+/// Processes then start in a fifth fewer instructions. Only farfork's kernel has this option. The kernel's CPU mitigations are
+/// off, since the VM is the boundary (docs/security.md). Further CPUs start one at a time, because the software CPU runs their
+/// trampoline in one piece and cannot wait there for the lock that another holds.
 pub const SOFTWARE_CPU_OPTIONS: &str = "memory.fault_around_bytes=16384 mitigations=off cpuhp.parallel=0";
 
 /// Returns the kernel command line options that every Linux guest of this class needs on this host.

@@ -89,7 +89,9 @@ fn start_zygote(inner: &Inner) -> io::Result<Option<(Child, Arc<Channel>)>> {
     let (facts, jail) = (Box::new(inner.host.facts.clone()), inner.settings.jail.clone());
     let hello = match inner.host.maker() {
         Maker::Kvm(_) => ToZygote::Hello { facts, jail },
-        Maker::Soft { host_khz } => ToZygote::HelloSoft { facts, jail, host_khz: *host_khz },
+        Maker::Soft { host_khz, .. } => {
+            ToZygote::HelloSoft { facts, jail, host_khz: *host_khz, translator: inner.settings.translator }
+        }
     };
     // A failed send can be ignored: if the zygote has already exited, the first receive reports that.
     let mut devices = Vec::from_iter(inner.host.maker().descriptor());

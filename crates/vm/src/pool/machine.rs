@@ -113,6 +113,12 @@ impl Jailed {
         self.worker.class
     }
 
+    /// Returns the CPU that the machine's guest sees.
+    #[must_use]
+    pub fn cpu(&self) -> Option<types::CpuProfile> {
+        self.inner.host.profile_of(self.class())
+    }
+
     /// Returns the PID of the machine's worker, in this process's PID namespace.
     #[must_use]
     pub fn pid(&self) -> Option<i32> {

@@ -9,6 +9,7 @@
 //! The pool's threads build, replace and tear down shells off the fork path. A fork takes a shell, sends it the image's file
 //! descriptors, and waits. If no shell of the class is ready, the fork waits until one is built.
 
+mod block_logs;
 mod code;
 mod driver;
 mod forecast;
@@ -88,8 +89,10 @@ pub struct Settings {
     pub page_timeout: Duration,
     /// Where the writes to machines' disks go.
     pub disks: disk::Settings,
-    /// Whether the Linux children of an image share decoded code on the software CPU.
+    /// Whether the Linux children of an image share decoded and translated code on the software CPU.
     pub shares_code: bool,
+    /// Whether the software CPU translates hot code.
+    pub translator: crate::Translator,
     /// The policy of freezes. What the host does not support is turned off.
     pub policy: Policy,
 }
@@ -111,6 +114,7 @@ impl Settings {
             page_timeout: Duration::from_secs(30),
             disks: disk::Settings::default(),
             shares_code: true,
+            translator: crate::Translator::default(),
             policy: Policy::default(),
         }
     }

@@ -87,7 +87,7 @@ fn spawn_worker(
             let cpu = GuestCpu::clone(&cpu);
             ToWorker::BuildGiven { class, is_awaited, cpu: Box::new(WireCpu { name, cpu }) }
         }
-        CpuModel::Host | CpuModel::Portable => ToWorker::Build { class, is_awaited },
+        CpuModel::Host | CpuModel::Portable | CpuModel::PortableV3 => ToWorker::Build { class, is_awaited },
     };
     let disk = worker.class.disk().map(|_| attach_disk(inner, worker)).transpose().map_err(step("connecting the disk"))?;
     worker.send(&build, disk.as_ref().map(AsFd::as_fd).as_slice())?;

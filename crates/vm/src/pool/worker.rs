@@ -478,7 +478,8 @@ impl AsFd for Worker {
 
 /// Bytes that a worker may use besides its guest's pages: for the process, its vCPUs, KVM's tables and page tables.
 pub(super) fn overhead_bytes(class: Class) -> u64 {
-    (16 << 20) + u64::from(class.vcpu_count()) * (16 << 20) + class.memory().bytes() / 64
+    // A software CPU keeps up to 8 MiB of decoded code, 32 MiB of translated code, and their tables.
+    (16 << 20) + u64::from(class.vcpu_count()) * (64 << 20) + class.memory().bytes() / 64
 }
 
 pub(super) fn cgroup_error(error: CgroupError) -> PoolError {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use kvm_bindings::{kvm_ioapic_state, kvm_irqchip, kvm_pic_state};
 use rustix::fs::SealFlags;
 use types::RegionKind;
-use x86::{Ram, SharedCode};
+use x86::{Cpu, Ram, SHARED_CODE_FILE_LEN};
 
 use super::slot::Slot;
 
@@ -25,14 +25,14 @@ pub(crate) fn ram_of(slots: &[(RegionKind, Slot)]) -> Ram {
     unsafe { Ram::new(regions) }
 }
 
-/// Maps the decoded code that the node has sent to this worker. Returns `None` if it is from a worker of another zygote.
-pub(crate) fn map_shared_code(memfd: &File) -> io::Result<Option<SharedCode>> {
+/// Makes a CPU use the shared code that the node has sent to this worker, unless it is from a worker of another zygote.
+pub(crate) fn use_shared_code(cpu: &mut Cpu, memfd: &File) -> io::Result<()> {
     let is_sealed = rustix::fs::fcntl_get_seals(memfd)?.contains(SealFlags::SHRINK | SealFlags::WRITE);
-    if !is_sealed || memfd.metadata()?.len() != SharedCode::FILE_LEN as u64 {
+    if !is_sealed || memfd.metadata()?.len() != SHARED_CODE_FILE_LEN as u64 {
         return Err(io::Error::other("shared code must be a sealed memfd"));
     }
-    // SAFETY: the seals keep the file as it is. The node sends only what a worker without a guest has decoded (`pool::code`).
-    unsafe { SharedCode::map(memfd) }
+    // SAFETY: the seals keep the file as it is. The node sends only what a worker without a guest has written (`pool::code`).
+    unsafe { cpu.use_shared_code(memfd) }.map(drop)
 }
 
 /// Installs a handler that reports faults in the software CPU's guest memory accesses to that CPU. Any other fault still kills

@@ -52,6 +52,15 @@ impl NewBitmap for Writes {
     }
 }
 
+impl WritesFrom<'_> {
+    /// Tells the software CPU which part of the root disk a range of guest memory is read from.
+    pub(crate) fn note_disk_read(&self, at: u64, length: u64, disk_offset: u64) {
+        if let Some(listener) = self.listener {
+            listener.note_disk_read(at, length, disk_offset);
+        }
+    }
+}
+
 impl<'a> WithBitmapSlice<'_> for WritesFrom<'a> {
     type S = WritesFrom<'a>;
 }

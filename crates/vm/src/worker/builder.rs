@@ -152,7 +152,7 @@ impl Builder {
                         "installing the seccomp filter",
                         confine_thread(&self.shared.jail, &self.shared.filters.first_parent),
                     );
-                    self.check("decoding shared code", code::decode(descriptors));
+                    self.check("decoding shared code", code::decode(&shell, descriptors));
                     self.shared.channel.send(&FromWorker::Done, &[]).unwrap_or_default();
                     exit(0);
                 }

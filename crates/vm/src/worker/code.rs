@@ -1,4 +1,4 @@
-//! A worker's part in sharing decoded code: see [`crate::pool`]'s module `code`.
+//! A worker's part in sharing code: see [`crate::pool`]'s module `code`.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -8,16 +8,16 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteArray;
-use x86::BlockLog;
+use x86::{BlockLog, LoggedBlock};
 
 use crate::cpu::Vcpu;
 use crate::shell::Shell;
-use crate::sys::soft::map_shared_code;
+use crate::sys::soft::use_shared_code;
 
-/// The input of [`ToWorker::Decode`](super::protocol::ToWorker::Decode). All addresses are guest-physical.
+/// The input of [`ToWorker::Decode`](super::protocol::ToWorker::Decode). Pages have the addresses of [`LoggedBlock`]s.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct DecodeRequest {
-    /// Addresses of the blocks, in the order of their first execution.
+    /// The words of the [`LoggedBlock`]s, in the order of their first execution.
     pub(crate) blocks: Vec<u64>,
     pub(crate) pages: BTreeMap<u64, ByteArray<4096>>,
 }
@@ -28,19 +28,25 @@ fn files<const COUNT: usize>(descriptors: Vec<OwnedFd>) -> io::Result<[File; COU
     Ok(descriptors.map(File::from))
 }
 
-pub(super) fn decode(descriptors: Vec<OwnedFd>) -> io::Result<()> {
-    let ([mut input, output], mut bytes) = (files(descriptors)?, Vec::new());
+/// Writes shared code for machines of the shell's class.
+pub(super) fn decode(shell: &Shell, descriptors: Vec<OwnedFd>) -> io::Result<()> {
+    let [mut input, output] = files(descriptors)?;
+    let mut bytes = Vec::new();
     input.read_to_end(&mut bytes)?;
     let request: DecodeRequest = postcard::from_bytes(&bytes).map_err(io::Error::other)?;
-    x86::decode_shared(&request.blocks, |address| request.pages.get(&address).map(|page| &**page), &output)
+    drop(bytes);
+
+    let Vcpu::Soft(vcpu) = &mut *shell.frame.core.vcpu(0) else { return Err(io::ErrorKind::Unsupported.into()) };
+    let blocks: Vec<LoggedBlock> = request.blocks.into_iter().map(LoggedBlock).collect();
+    vcpu.cpu().write_shared_code(&blocks, |address| request.pages.get(&address).map(|page| &**page), &output)
 }
 
-/// Maps shared code for each vCPU. A vCPU changes its own mapping when it links or invalidates blocks.
+/// Maps shared code for each vCPU. A vCPU changes its own mapping when it links or invalidates decoded blocks.
 pub(super) fn use_shared(shell: &Shell, descriptors: Vec<OwnedFd>) -> io::Result<()> {
     let [file] = files(descriptors)?;
     for vcpu in &shell.frame.core.vcpus {
-        if let (Some(code), Vcpu::Soft(vcpu)) = (map_shared_code(&file)?, &mut *vcpu.lock()) {
-            vcpu.use_shared_code(code);
+        if let Vcpu::Soft(vcpu) = &mut *vcpu.lock() {
+            use_shared_code(vcpu.cpu(), &file)?;
         }
     }
     Ok(())
@@ -51,7 +57,7 @@ pub(super) fn use_log(shell: &Shell, descriptors: Vec<OwnedFd>) -> io::Result<()
     let log = Arc::new(BlockLog::map(&file)?);
     for vcpu in &shell.frame.core.vcpus {
         if let Vcpu::Soft(vcpu) = &mut *vcpu.lock() {
-            vcpu.log_blocks(Arc::clone(&log));
+            vcpu.cpu().log_blocks(Arc::clone(&log));
         }
     }
     Ok(())

@@ -65,7 +65,7 @@ pub(crate) enum ToZygote {
     Spawn { worker: u64, uid: u32 },
     /// The first message, in place of [`ToZygote::Hello`], for the software CPU. Carries only the descriptor of
     /// `/dev/userfaultfd`; `host_khz` is the rate of the host's time stamp counter.
-    HelloSoft { facts: Box<HostFacts>, jail: Jail, host_khz: u32 },
+    HelloSoft { facts: Box<HostFacts>, jail: Jail, host_khz: u32, translator: crate::Translator },
 }
 
 /// Message from the zygote to its node.
@@ -241,7 +241,7 @@ pub enum ToWorker {
     /// Request a [`FromWorker::Running`] report even if the machine has had no VM exit. Needed for a prepared worker, where
     /// only the vCPU thread sees the latch open.
     Report,
-    /// Before a fork or [`ToWorker::Prepare`]: use decoded code. Carries its sealed memfd.
+    /// Before a fork or [`ToWorker::Prepare`]: use shared code. Carries its sealed memfd.
     SharedCode,
     /// Before a fork or [`ToWorker::Prepare`]: log the blocks that the guest's CPU decodes. Carries a memfd for the log.
     BlockLog,

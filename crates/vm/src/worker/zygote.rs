@@ -52,7 +52,7 @@ fn live() -> Result<(), Failed> {
     let mut devices = greeting.descriptors.into_iter();
     let (maker, facts, jail) = match greeting.message {
         ToZygote::Hello { facts, jail } => (devices.next().map(Maker::inherited), facts, jail),
-        ToZygote::HelloSoft { facts, jail, host_khz } => (Some(Maker::Soft { host_khz }), facts, jail),
+        ToZygote::HelloSoft { facts, jail, host_khz, translator } => (Some(Maker::Soft { host_khz, translator }), facts, jail),
         ToZygote::Spawn { .. } => return Err(("receiving", io::Error::other("expected a hello message from the node"))),
     };
     let maker = maker.ok_or_else(|| ("receiving", io::Error::other("the node did not send the KVM device")))?;

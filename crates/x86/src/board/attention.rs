@@ -35,7 +35,7 @@ impl Attention {
     /// The vCPU executes no guest code: its thread waits, or is [parked](Self::park). Internal to this type.
     const WAITING: u32 = 1 << 31;
 
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { bits: AtomicU32::new(0), deadline: AtomicU64::new(u64::MAX), mutex: Mutex::new(()), condvar: Condvar::new() }
     }
 

@@ -6,11 +6,13 @@ use std::sync::atomic::{Ordering, fence};
 use iced_x86::Decoder;
 
 use crate::cpu::Cpu;
-use crate::cpu::code_map::{AddressMap, lines_of};
-use crate::cpu::decode::{Decoded, LONGEST, OPTIONS, WINDOW, Wanted, window_at};
+use crate::cpu::code_map::AddressMap;
+use crate::cpu::decode::{Decoded, WINDOW, Wanted, window_at};
 use crate::cpu::exec::branch;
 use crate::cpu::memory::{Access, Translation};
-use crate::cpu::shared::Shared;
+use crate::cpu::shared::{BlockKind, Shared};
+use crate::cpuid::Model;
+use crate::instructions::{LONGEST, lines_of};
 use crate::sys::code::{Arena, At, Op};
 use crate::sys::memory::{Place, release_memory};
 use crate::sys::regs::Reg;
@@ -42,7 +44,7 @@ pub(crate) struct Blocks {
     found: AddressMap<Key, Option<At>>,
     /// Keys of the blocks decoded from each page.
     pages: AddressMap<u64, Vec<Key>>,
-    decoded: Decoded,
+    pub(super) decoded: Decoded,
     /// Whether the block that is being decoded must not be cached, since another CPU could still modify it unnoticed.
     pub(super) is_provisional: bool,
     pub(super) shared: Option<Shared>,
@@ -82,6 +84,16 @@ impl Blocks {
 }
 
 impl Cpu {
+    /// Like [`Self::find_code`] for a whole block, but tries the jump cache first.
+    #[inline(always)]
+    pub(crate) fn find_block(&mut self, wanted: Wanted) -> Option<(At, bool)> {
+        let Some(block) = self.jumps.find(self.rip).filter(|block| !branch::is_stale(*block)) else {
+            return self.find_code(wanted);
+        };
+        self.regs.set::<8>(Reg::PAGE, self.rip & !0xFFF);
+        Some((block, true))
+    }
+
     /// Returns the block at RIP, and whether jumps in its page may link to it. A linkable block is also added to the jump
     /// cache.
     pub(crate) fn find_code(&mut self, wanted: Wanted) -> Option<(At, bool)> {
@@ -92,14 +104,14 @@ impl Cpu {
         self.blocks.is_provisional = false;
         let found = match self.blocks.found.get(&key) {
             Some(found) => *found,
-            None if wanted == Wanted::Block => match self.find_shared(physical)? {
+            None if wanted != Wanted::One => match self.find_shared(physical)? {
                 None => self.build(key, wanted)?,
                 shared => shared,
             },
             None => self.build(key, wanted)?,
         };
         if let Some(at) = found {
-            let may_link = wanted == Wanted::Block && !self.blocks.is_provisional;
+            let may_link = wanted != Wanted::One && !self.blocks.is_provisional;
             if may_link {
                 self.jumps.insert(rip, at, mapping);
             }
@@ -119,14 +131,20 @@ impl Cpu {
     /// them. Returns the page.
     pub(super) fn watch_code(&mut self, physical: u64, lines: u64) -> Option<Place> {
         let page = physical & !0xFFF;
-        let Ok(place) = self.memory.ram().place(page, 0x1000) else {
-            return self.stop(crate::cpu::Event::CodeOutside(physical));
-        };
-        self.wait_for_page(place, false)?;
+        let place = self.resident_page(physical)?;
         if self.memory.code().mark(page, lines, self.index) {
             self.tlb.revoke_write_access(page);
         }
         self.blocks.is_provisional |= !self.wait_until_settled();
+        Some(place)
+    }
+
+    /// Returns the page of code that contains a guest-physical address, once it is resident.
+    pub(super) fn resident_page(&mut self, physical: u64) -> Option<Place> {
+        let Ok(place) = self.memory.ram().place(physical & !0xFFF, 0x1000) else {
+            return self.stop(crate::cpu::Event::CodeOutside(physical));
+        };
+        self.wait_for_page(place, false)?;
         Some(place)
     }
 
@@ -157,7 +175,7 @@ impl Cpu {
         self.read_code(key.at, window)?;
         if self.blocks.decoded.block(window, self.rip, wanted).is_some() {
             if wanted == Wanted::Block && !self.blocks.is_provisional {
-                self.log_block(key.at, window);
+                self.log_block(key.at, BlockKind::Decoded);
             }
             return Some(Some(self.keep(key)));
         }
@@ -177,7 +195,7 @@ impl Cpu {
         self.read_code(key.more, &mut bytes[first..first + LONGEST])?;
         let decoded = &mut self.blocks.decoded;
         decoded.clear();
-        decoded.add(&Decoder::with_ip(64, &bytes[..first + LONGEST], self.rip, OPTIONS).decode(), &bytes);
+        decoded.add(&Decoder::with_ip(64, &bytes[..first + LONGEST], self.rip, self.model.decoder_options()).decode(), &bytes);
         decoded.finish();
         let at = self.keep(key);
         if !self.blocks.is_provisional {
@@ -203,7 +221,7 @@ impl Cpu {
     pub fn rehearse(&mut self) {
         let decoded = &mut self.blocks.decoded;
         decoded.clear();
-        for instruction in Decoder::with_ip(64, WARM_UP_CODE, 0, OPTIONS) {
+        for instruction in Decoder::with_ip(64, WARM_UP_CODE, 0, self.model.decoder_options()) {
             decoded.add(&instruction, WARM_UP_CODE);
         }
         decoded.finish();
@@ -217,7 +235,12 @@ impl Cpu {
     /// Decodes the next block ahead of time, like a hardware prefetch. The only effect visible to the guest is on accessed bits
     /// in its page tables. A fault is discarded, and recurs when the CPU runs.
     pub fn rehearse_start(&mut self) {
-        self.blocks.shared.iter().for_each(Shared::populate);
+        if let Some(shared) = &self.blocks.shared {
+            shared.code.populate();
+        }
+        if let Some(tier) = &self.tier {
+            tier.populate_shared();
+        }
         let event = self.event;
         self.apply_invalidations();
         self.find_code(Wanted::Block);
@@ -234,10 +257,10 @@ impl Cpu {
         self.unlinked = None;
     }
 
-    /// Returns whether the decoded code is large enough to release when idle.
+    /// Returns whether the decoded or translated code is large enough to release when idle.
     pub(crate) fn has_much_code(&self) -> bool {
-        self.blocks.arena.len() + self.blocks.shared.as_ref().map_or(0, |shared| SHARED_CHANGE_OPS * shared.changes)
-            > IDLE_OPS_MAX
+        let ops = self.blocks.arena.len() + self.blocks.shared.as_ref().map_or(0, |shared| SHARED_CHANGE_OPS * shared.changes);
+        ops > IDLE_OPS_MAX || self.tier.as_ref().is_some_and(|tier| !tier.is_empty())
     }
 
     /// Returns the number of operations that this CPU has decoded and still keeps.
@@ -247,9 +270,14 @@ impl Cpu {
         self.blocks.arena.len()
     }
 
-    /// Flushes all decoded code and releases its memory.
+    /// Flushes all decoded and translated code and the TLB, and releases their memory.
     pub(crate) fn release_code(&mut self) {
         self.flush_code();
+        let now = self.progress();
+        if let Some(tier) = &mut self.tier {
+            tier.rest(now);
+        }
+        self.tlb.release_memory();
         self.blocks.arena.release_memory();
         self.jumps.release_memory();
         // Also free the hash maps that index the blocks.
@@ -257,9 +285,12 @@ impl Cpu {
         release_memory();
     }
 
-    /// Invalidates the code decoded from a guest-physical page.
+    /// Invalidates the code decoded or translated from a guest-physical page.
     pub(crate) fn invalidate_page(&mut self, page: u64) {
         self.blocks.forget(page);
+        if let Some(tier) = &mut self.tier {
+            tier.forget_page(page);
+        }
     }
 
     /// Whether bytes that this CPU has just written were decoded as code.
@@ -320,8 +351,9 @@ const WARM_UP_CODE: &[u8] = &[
     0xF4, // hlt
 ];
 
-/// Builds the decoder's tables. Forked processes inherit them, which saves each one milliseconds and private memory. Processes
+/// Builds the decoder's and the encoder's tables. Forked processes inherit them, which saves each one milliseconds and private memory. Processes
 /// that are forked after this call can also share decoded code.
 pub fn prepare() {
-    std::hint::black_box((Decoder::with_ip(64, &[0x90], 0, OPTIONS).decode(), *KEY));
+    std::hint::black_box((Decoder::with_ip(64, &[0x90], 0, Model::default().decoder_options()).decode(), *KEY));
+    crate::translator::prepare();
 }

@@ -7,11 +7,12 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
 
 use parking_lot::Mutex;
 
 use crate::board::Attention;
+use crate::instructions::lines_of;
 use crate::sys::memory::Ram;
 use crate::sys::pages::Pages;
 
@@ -20,6 +21,10 @@ use crate::sys::pages::Pages;
 pub struct Memory {
     ram: Ram,
     code: CodeMap,
+    /// For each page, one more than the number of the disk's page that was last read into it, or 0.
+    disk_pages: Pages<AtomicU64>,
+    /// Whether `disk_pages` is kept. Only a machine that logs its blocks needs it.
+    pub(super) tracks_disk: AtomicBool,
 }
 
 impl Memory {
@@ -27,7 +32,8 @@ impl Memory {
     #[must_use]
     pub fn new(ram: Ram, cpus: Vec<Arc<Attention>>) -> Arc<Self> {
         let code = CodeMap::new(ram.pages(), cpus);
-        Arc::new(Self { ram, code })
+        let disk_pages = Pages::new(ram.pages() as usize);
+        Arc::new(Self { ram, code, disk_pages, tracks_disk: AtomicBool::new(false) })
     }
 
     /// Returns the guest RAM.
@@ -50,6 +56,24 @@ impl Memory {
             }
             page += 0x1000;
         }
+    }
+
+    /// Notes that a range of memory gets its content from an offset of the root disk, so that its code can be shared too.
+    pub fn note_disk_read(&self, at: u64, length: u64, disk_offset: u64) {
+        if !self.tracks_disk.load(Ordering::Relaxed) || (at | disk_offset) & 0xFFF != 0 {
+            return;
+        }
+
+        let pages = self.disk_pages.iter().skip((at >> 12) as usize).take((length >> 12) as usize);
+        for (page, number) in pages.zip(disk_offset >> 12..) {
+            page.store(number + 1, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the offset of the disk from which a guest-physical address was last read.
+    pub(crate) fn disk_offset_of(&self, at: u64) -> Option<u64> {
+        let number = self.disk_pages.get((at >> 12) as usize)?.load(Ordering::Relaxed).checked_sub(1)?;
+        Some(number << 12 | at & 0xFFF)
     }
 
     pub(crate) fn code(&self) -> &CodeMap {
@@ -161,25 +185,5 @@ impl Hasher for AddressHasher {
 
     fn write_u64(&mut self, word: u64) {
         self.0 = (self.0.rotate_left(5) ^ word).wrapping_mul(0x9E37_79B9_7F4A_7C15);
-    }
-}
-
-/// Returns a bitmask of the 64-byte lines that a byte range within one page overlaps.
-pub(crate) fn lines_of(at: u64, length: u64) -> u64 {
-    let first = (at & 0xFFF) >> 6;
-    let last = ((at & 0xFFF) + length.max(1) - 1).min(0xFFF) >> 6;
-    (u64::MAX >> (63 - last)) & (u64::MAX << first)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::lines_of;
-
-    #[test]
-    fn mask_covers_the_touched_lines() {
-        assert_eq!(lines_of(0, 1), 1);
-        assert_eq!(lines_of(63, 2), 3);
-        assert_eq!(lines_of(0x1FC0, 64), 1 << 63);
-        assert_eq!(lines_of(0, 4096), u64::MAX);
     }
 }

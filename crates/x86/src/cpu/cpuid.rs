@@ -1,106 +1,43 @@
-//! CPUID entries: the x86-64-v2 feature set, presented as an Intel Nehalem CPU.
+//! A CPU's model, and its CPUID instruction.
 
 use std::borrow::Cow;
 
 use crate::cpu::Cpu;
+use crate::cpu::decode::Decoded;
+use crate::cpuid::{AVX2, Answer, Model, YMM_AT, answer, xcr0};
 
-/// Name by which this CPU model is selected.
-pub const MODEL: &str = "x86-64-v2";
-
-/// A CPUID entry: leaf and subleaf, then EAX, EBX, ECX, EDX.
-pub type Answer = ([u32; 2], [u32; 4]);
-
-/// The CPUID entries of one CPU.
-pub(crate) type Leaves = Cow<'static, [Answer]>;
+const OSXSAVE: u32 = 1 << 27;
 
 impl Cpu {
-    /// Overrides the CPUID entries. This does not change which instructions are supported.
+    /// Sets the CPUID entries, before the CPU first runs. The model is x86-64-v3 if they have AVX2.
+    ///
+    /// # Panics
+    /// If the host cannot run that model, or the translator has been enabled.
     pub fn set_cpuid(&mut self, leaves: Vec<Answer>) {
+        let has_avx2 = answer(&leaves, [7, 0], 0, 0)[1] & AVX2 != 0;
+        let model = if has_avx2 { Model::V3 } else { Model::V2 };
+        assert!(model.runs_on_host() && self.tier.is_none(), "cannot change the CPU model to {}", model.name());
+
         self.leaves = Cow::Owned(leaves);
+        self.model = model;
+        self.blocks.decoded = Decoded::for_model(model);
     }
-}
 
-/// The default CPUID entries. Unlisted leaves return zeros.
-pub const LEAVES: &[Answer] = &[
-    ([0, 0], [0xD, 0x756E_6547, 0x6C65_746E, 0x4965_6E69]), // GenuineIntel
-    ([1, 0], [0x0001_06A5, 0x0001_0800, FEATURES_ECX, FEATURES_EDX]),
-    ([2, 0], [0x0000_0001, 0, 0, 0]),
-    ([4, 0], [0x0000_0121, 0x01C0_003F, 0x0000_003F, 0x0000_0001]),
-    ([4, 1], [0x0000_0122, 0x01C0_003F, 0x0000_003F, 0x0000_0001]),
-    ([4, 2], [0x0000_0143, 0x01C0_003F, 0x0000_0FFF, 0x0000_0001]),
-    // ARAT: the APIC timer keeps running in sleep states.
-    ([6, 0], [0x0000_0004, 0, 0, 0]),
-    // Advertises ERMS (fast string operations), since this CPU executes REP MOVS and REP STOS a page at a time.
-    ([7, 0], [0, 1 << 9, 0, 0]),
-    // The "KVMKVMKVM" signature, to advertise kvmclock.
-    ([0x4000_0000, 0], [0x4000_0010, 0x4B4D_564B, 0x564B_4D56, 0x0000_004D]),
-    ([0x4000_0001, 0], [1 | 1 << 3 | 1 << 24, 0, 0, 0]),
-    ([0x8000_0000, 0], [0x8000_0008, 0, 0, 0]),
-    // LAHF; SYSCALL, NX, long mode, RDTSCP.
-    ([0x8000_0001, 0], [0, 0, 1, 1 << 11 | 1 << 20 | 1 << 27 | 1 << 29]),
-    ([0x8000_0002, 0], [0x6672_6166, 0x206B_726F, 0x7466_6F73, 0x6572_6177]), // "farfork software"
-    ([0x8000_0003, 0], [0x5550_4320, 0x3878_2820, 0x3436_2D36, 0x2932_7620]), // " CPU (x86-64 v2)"
-    ([0x8000_0004, 0], [0, 0, 0, 0]),
-    // Describes the L2 cache in AMD's format as well, because OpenBLAS reads this leaf.
-    ([0x8000_0006, 0], [0, 0, 0x0800_6040, 0]),
-    // Advertises an invariant TSC, which ticks at a constant rate in all power states.
-    ([0x8000_0007, 0], [0, 0, 0, 1 << 8]),
-    ([0x8000_0008, 0], [PHYSICAL_BITS | 48 << 8, 0, 0, 0]),
-];
-
-/// Width of physical addresses in bits.
-pub(crate) const PHYSICAL_BITS: u32 = 46;
-
-/// SSE3, SSSE3, CMPXCHG16B, SSE4.1, SSE4.2, POPCNT, TSC-deadline timer, hypervisor.
-const FEATURES_ECX: u32 = 1 | 1 << 9 | 1 << 13 | 1 << 19 | 1 << 20 | 1 << 23 | 1 << 24 | 1 << 31;
-/// FPU, DE, PSE, TSC, MSR, PAE, CMPXCHG8B, APIC, MTRR, PGE, CMOV, PAT, PSE36, CLFLUSH, MMX, FXSR, SSE, SSE2.
-const FEATURES_EDX: u32 = 1
-    | 1 << 2
-    | 1 << 3
-    | 1 << 4
-    | 1 << 5
-    | 1 << 6
-    | 1 << 8
-    | 1 << 9
-    | 1 << 12
-    | 1 << 13
-    | 1 << 15
-    | 1 << 16
-    | 1 << 17
-    | 1 << 19
-    | 1 << 23
-    | 1 << 24
-    | 1 << 25
-    | 1 << 26;
-
-/// Returns the CPUID result for a leaf, with the CPU's APIC ID and TSC frequency filled in.
-pub(crate) fn answer(leaves: &[Answer], [leaf, subleaf]: [u32; 2], cpu: u32, tsc_khz: u32) -> [u32; 4] {
-    let found = leaves.iter().find(|([of, sub], _)| *of == leaf && (*sub == subleaf || !has_subleaves(leaf)));
-    let mut answer = found.map_or([0; 4], |(_, answer)| *answer);
-    match leaf {
-        1 => answer[1] |= cpu << 24,
-        0x4000_0010 => answer[0] = tsc_khz,
-        _ => {}
+    /// Returns the CPU's model.
+    #[must_use]
+    pub fn model(&self) -> Model {
+        self.model
     }
-    answer
-}
 
-fn has_subleaves(leaf: u32) -> bool {
-    matches!(leaf, 4 | 7 | 0xB | 0xD)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn vendor_and_brand_strings() {
-        let text = |leaf, order: [usize; 4]| {
-            let answer = answer(LEAVES, [leaf, 0], 0, 0);
-            order.iter().flat_map(|index| answer[*index].to_le_bytes()).map(char::from).collect::<String>()
-        };
-        assert_eq!(&text(0, [1, 3, 2, 0])[..12], "GenuineIntel");
-        assert_eq!(&text(0x4000_0000, [1, 2, 3, 0])[..9], "KVMKVMKVM");
-        assert_eq!(text(0x8000_0002, [0, 1, 2, 3]) + &text(0x8000_0003, [0, 1, 2, 3]), "farfork software CPU (x86-64 v2)");
+    /// Returns the result of the CPUID instruction.
+    pub(crate) fn cpuid(&self, leaf: u32, subleaf: u32) -> [u32; 4] {
+        let mut registers = answer(&self.leaves, [leaf, subleaf], self.index as u32, self.socket.board().rate().khz());
+        match (leaf, subleaf) {
+            (1, _) if self.system.has_xsave() => registers[2] |= OSXSAVE,
+            // EBX is the size of the XSAVE area for the components that are enabled.
+            (0xD, 0) if self.model == Model::V3 && self.system.xcr0 != xcr0::ALL => registers[1] = YMM_AT as u32,
+            _ => {}
+        }
+        registers
     }
 }

@@ -1,26 +1,23 @@
 //! Decodes instructions into operations, one block at a time.
 
-use iced_x86::{Decoder, DecoderError, DecoderOptions, Instruction, Mnemonic, OpKind, Register};
+use iced_x86::{Decoder, DecoderError, EncodingKind, Instruction, OpKind, Register};
 
 use crate::cpu::exec::compare::Comparison;
 use crate::cpu::exec::{self, MI, MR, RI, RM, RR};
+use crate::cpuid::Model;
+use crate::instructions::{BLOCK_INSTRUCTIONS_MAX, LONGEST, has_memory, has_narrow_address};
 use crate::sys::code::{Handler, Op};
 use crate::sys::regs::Reg;
 
-/// Maximum number of instructions in a block.
-const BLOCK_INSTRUCTIONS_MAX: u8 = 48;
 /// Number of code bytes fetched to decode a block.
 pub(crate) const WINDOW: usize = 256;
-/// The longest instruction, in bytes.
-pub(crate) const LONGEST: usize = 15;
-
-/// Decoder options. This CPU has no TZCNT or LZCNT, so BSF and BSR ignore a REP prefix.
-pub(crate) const OPTIONS: u32 = DecoderOptions::NO_MPFX_0FBC | DecoderOptions::NO_MPFX_0FBD | DecoderOptions::NO_WBNOINVD;
 
 /// Whether to decode a whole block or a single instruction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Wanted {
     Block,
+    /// A block that the translator profiles, and logs for shared code itself.
+    ProfiledBlock,
     /// A single instruction.
     One,
 }
@@ -33,6 +30,7 @@ pub(crate) fn window_at(address: u64) -> usize {
 /// The operations of a block under construction.
 #[derive(Debug, Default)]
 pub(crate) struct Decoded {
+    pub(crate) model: Model,
     pub(crate) ops: Vec<Op>,
     /// Number of instructions in the block.
     pub(crate) count: u8,
@@ -65,6 +63,10 @@ pub(crate) struct Operands {
 const NARROW: u8 = 1;
 
 impl Decoded {
+    pub(crate) fn for_model(model: Model) -> Self {
+        Self { model, ..Self::default() }
+    }
+
     pub(crate) fn clear(&mut self) {
         self.ops.clear();
         (self.count, self.is_over, self.at_most, self.alone) = (0, false, None, None);
@@ -76,7 +78,7 @@ impl Decoded {
     pub(crate) fn block(&mut self, window: &[u8], rip: u64, wanted: Wanted) -> Option<u16> {
         self.clear();
         let reaches_end_of_page = window.len() < WINDOW;
-        let mut decoder = Decoder::with_ip(64, window, rip, OPTIONS);
+        let mut decoder = Decoder::with_ip(64, window, rip, self.model.decoder_options());
         let most = if wanted == Wanted::One { 1 } else { BLOCK_INSTRUCTIONS_MAX };
         while !self.is_over && self.count < self.at_most.unwrap_or(most).min(most) {
             let left = window.len() - decoder.position();
@@ -99,7 +101,20 @@ impl Decoded {
     pub(crate) fn add(&mut self, instruction: &Instruction, code: &[u8]) {
         self.count += 1;
         self.before = self.comparison.take();
-        let known = exec::branch::decode(self, instruction)
+        let known = exec::v3::decode(self, instruction, code).or_else(|| self.add_legacy(instruction, code));
+        if known.is_none() {
+            // Instructions that CPUID does not advertise raise #UD.
+            self.push(bare(instruction, exec::moves::undefined));
+        }
+    }
+
+    /// Appends the operations for an instruction of x86-64-v2.
+    fn add_legacy(&mut self, instruction: &Instruction, code: &[u8]) -> Option<()> {
+        if instruction.encoding() != EncodingKind::Legacy {
+            return None;
+        }
+
+        exec::branch::decode(self, instruction)
             .or_else(|| exec::arithmetic::decode(self, instruction))
             .or_else(|| exec::moves::decode(self, instruction))
             .or_else(|| exec::mmx::decode(self, instruction))
@@ -110,12 +125,7 @@ impl Decoded {
             .or_else(|| exec::bits::decode(self, instruction))
             .or_else(|| exec::strings::decode(self, instruction))
             .or_else(|| exec::segments::decode(self, instruction))
-            .or_else(|| exec::system::decode(self, instruction));
-        if known.is_none() {
-            // Instructions that CPUID does not advertise raise #UD.
-            let op = self.op(instruction, exec::moves::undefined);
-            self.push(op);
-        }
+            .or_else(|| exec::system::decode(self, instruction))
     }
 
     pub(crate) fn push(&mut self, op: Op) {
@@ -276,18 +286,6 @@ pub(crate) fn segment_of(instruction: &Instruction) -> Reg {
     }
 }
 
-/// Whether the memory operand's address has 32 bits.
-pub(crate) fn has_narrow_address(instruction: &Instruction) -> bool {
-    let (base, index) = (instruction.memory_base(), instruction.memory_index());
-    // If the address has neither a base nor an index register, infer the address size from the size of the displacement.
-    let has_none = base == Register::None && index == Register::None;
-    base.size() == 4 || index.size() == 4 || has_none && instruction.memory_displ_size() == 4
-}
-
-fn has_memory(instruction: &Instruction) -> bool {
-    (0..instruction.op_count()).any(|n| instruction.op_kind(n) == OpKind::Memory)
-}
-
 /// Returns the register file offset of a general-purpose register or sub-register.
 pub(crate) fn place_of(register: Register) -> Reg {
     match register {
@@ -297,32 +295,6 @@ pub(crate) fn place_of(register: Register) -> Reg {
         Register::BH => Reg(25),
         register => Reg::general(register.full_register().number() as u8),
     }
-}
-
-/// Whether the instruction is a CMOVcc.
-pub(crate) fn is_conditional_move(instruction: &Instruction) -> bool {
-    use Mnemonic::{
-        Cmova, Cmovae, Cmovb, Cmovbe, Cmove, Cmovg, Cmovge, Cmovl, Cmovle, Cmovne, Cmovno, Cmovnp, Cmovns, Cmovo, Cmovp, Cmovs,
-    };
-    matches!(
-        instruction.mnemonic(),
-        Cmova
-            | Cmovae
-            | Cmovb
-            | Cmovbe
-            | Cmove
-            | Cmovg
-            | Cmovge
-            | Cmovl
-            | Cmovle
-            | Cmovne
-            | Cmovno
-            | Cmovnp
-            | Cmovns
-            | Cmovo
-            | Cmovp
-            | Cmovs
-    )
 }
 
 /// Returns the condition code of a Jcc, SETcc or CMOVcc, as encoded in the opcode.

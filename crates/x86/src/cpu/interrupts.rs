@@ -1,7 +1,8 @@
 //! Delivery of exceptions and interrupts through the IDT, and IRET.
 
-use crate::cpu::system::{CS, SS, rflags};
+use crate::cpu::system::{CS, SS};
 use crate::cpu::{Cpu, Event, Exception};
+use crate::instructions::rflags;
 use crate::state::{Pending, Segment};
 use crate::sys::regs::Reg;
 

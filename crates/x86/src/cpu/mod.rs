@@ -2,7 +2,8 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | [`decode`], [`blocks`], [`shared`] | decoding of instructions into operations; the block cache; blocks shared by machines |
+//! | [`decode`], [`blocks`], [`shared`], [`page_index`] | decoding of instructions into operations; the block cache; code shared by machines |
+//! | [`tier`] | the choice between the interpreter and translated code |
 //! | [`exec`] | the handlers that execute operations |
 //! | [`memory`], [`paging_cache`], [`code_map`] | address translation; detection of self-modifying code |
 //! | [`system`], [`cpuid`], [`time`] | system registers, CPUID entries and guest time |
@@ -12,19 +13,21 @@
 
 pub(crate) mod blocks;
 pub(crate) mod code_map;
-pub mod cpuid;
+mod cpuid;
 pub(crate) mod decode;
 mod events;
 pub(crate) mod exec;
 pub(crate) mod exits;
 pub(crate) mod interrupts;
 pub(crate) mod memory;
+pub(crate) mod page_index;
 pub(crate) mod paging_cache;
 #[cfg(feature = "testing")]
 pub mod reach;
 pub(crate) mod shared;
 mod startup;
 pub(crate) mod system;
+pub(crate) mod tier;
 pub(crate) mod time;
 pub(crate) mod watch;
 
@@ -38,20 +41,23 @@ use crate::board::{Attention, CpuSocket, Signal, Tsc};
 use crate::cpu::blocks::Blocks;
 use crate::cpu::code_map::Memory;
 use crate::cpu::decode::Wanted;
-use crate::cpu::exec::branch;
 use crate::cpu::exits::Accesses;
 use crate::cpu::paging_cache::PagingCache;
-use crate::cpu::system::{System, rflags};
+use crate::cpu::system::System;
+use crate::cpu::tier::Tier;
 use crate::cpu::time::Time;
 use crate::cpu::watch::Watch;
+use crate::cpuid::Model;
+use crate::instructions::rflags;
 use crate::state::{Activity, Pending};
 use crate::sys::alu::Flags;
 use crate::sys::code::{At, Depth};
 use crate::sys::float::Fx;
 use crate::sys::jumps::Jumps;
-use crate::sys::memory::Tlb;
 use crate::sys::regs::{Reg, Regs};
 use crate::sys::time::host_tsc;
+use crate::sys::tlb::Tlb;
+use crate::sys::workspace::Workspace;
 
 /// One vCPU. A single thread runs it; other threads signal it through its [attention bits](CpuSocket::attention).
 #[derive(Debug)]
@@ -60,6 +66,8 @@ pub struct Cpu {
     pub(crate) flags: Flags,
     /// Number of instructions that may still execute before control returns to the run loop to check the timers.
     pub(crate) budget: i32,
+    /// The budget below which a chain of decoded blocks ends. It is `i32::MAX` while the translator chooses each block.
+    pub(crate) chain_floor: i32,
     /// The attention bits (requests to this vCPU) that make execution return to the run loop after the current block.
     pub(crate) attention_mask: u32,
     pub(crate) depth: Depth,
@@ -75,11 +83,14 @@ pub struct Cpu {
     pub(crate) fx: Fx,
     pub(crate) system: System,
     pub(crate) blocks: Blocks,
+    pub(crate) tier: Option<Box<Tier>>,
+    workspace: Arc<Workspace>,
     pub(crate) memory: Arc<Memory>,
     pub(crate) socket: CpuSocket,
     pub(crate) index: usize,
     /// CPUID entries.
-    pub(crate) leaves: crate::cpu::cpuid::Leaves,
+    pub(crate) leaves: crate::cpuid::Leaves,
+    pub(crate) model: Model,
     pub(crate) accesses: Accesses,
     pub(crate) watch: Watch,
     pub(crate) time: Time,
@@ -100,7 +111,7 @@ pub struct Cpu {
     pub(crate) rounds: Option<u32>,
 }
 
-/// Instructions between two timer checks: about 0.1 ms.
+/// Instructions between two timer checks: about 0.1 ms in the interpreter.
 const BUDGET: i32 = 20_000;
 
 /// A CPU that executes fewer instructions than this in `IDLE_NANOSECONDS` counts as idle and releases its decoded code. A host
@@ -124,10 +135,12 @@ impl Cpu {
     pub fn new(socket: CpuSocket, index: usize, memory: Arc<Memory>, host_khz: u32) -> Box<Self> {
         let attention = Arc::clone(socket.attention());
         let time = Time::new(host_khz, socket.board().rate().khz(), host_tsc());
+        let workspace = Arc::new(Workspace::new());
         Box::new(Self {
             regs: Regs::default(),
             flags: Flags::from_rflags(0),
             budget: 0,
+            chain_floor: 0,
             attention_mask: !Attention::INTERRUPT,
             depth: Depth::default(),
             attention,
@@ -135,15 +148,18 @@ impl Cpu {
             rip: 0,
             event: Event::None,
             jumps: Jumps::default(),
-            tlb: Tlb::default(),
+            tlb: Tlb::new(Arc::clone(&workspace)),
             paging_cache: PagingCache::default(),
             fx: Fx::default(),
             system: System::default(),
             blocks: Blocks::default(),
+            tier: None,
+            workspace,
             memory,
             socket,
             index,
-            leaves: crate::cpu::cpuid::LEAVES.into(),
+            leaves: Model::default().leaves().into(),
+            model: Model::default(),
             accesses: Accesses::default(),
             watch: Watch::default(),
             time,
@@ -234,28 +250,34 @@ impl Cpu {
                 continue;
             }
             self.budget = BUDGET;
-            let (next, may_link) = match self.jumps.find(self.rip).filter(|next| !branch::is_stale(*next)) {
-                Some(next) => {
-                    self.regs.set::<8>(Reg::PAGE, self.rip & !0xFFF);
-                    (next, true)
-                }
-                None => {
-                    let Some(found) = self.find_code(Wanted::Block) else { continue };
-                    found
-                }
-            };
-            // Link only if RIP is still the jump's target: an interrupt may have changed it.
-            if let Some((from, to)) = self.unlinked.take()
-                && may_link
-                && to == self.rip
-            {
-                self.blocks.link(from, next);
+            if self.is_tiered() {
+                self.run_tiered();
+            } else {
+                self.run_chain();
             }
-            next.run(self);
-            // Clear the resume flag (RF) now: it applies to only one instruction, and no handler in the chain reads it.
-            self.system.rflags &= !rflags::RESUME;
             self.executed += (BUDGET - self.budget).unsigned_abs() as u64;
         }
+    }
+
+    /// Interprets blocks until the budget is used up, a jump has no link yet, or the run loop has other work.
+    fn run_chain(&mut self) {
+        let Some((next, may_link)) = self.find_block(Wanted::Block) else { return };
+
+        // Link only if RIP is still the jump's target: an interrupt may have changed it.
+        if let Some((from, to)) = self.unlinked.take()
+            && may_link
+            && to == self.rip
+        {
+            self.blocks.link(from, next);
+        }
+        self.run_block(next);
+    }
+
+    #[inline(always)]
+    fn run_block(&mut self, block: At) {
+        block.run(self);
+        // Clear the resume flag (RF) now: it applies to only one instruction, and no handler in the chain reads it.
+        self.system.rflags &= !rflags::RESUME;
     }
 
     #[cfg(feature = "testing")]

@@ -7,8 +7,8 @@ use iced_x86::{Decoder, Instruction};
 
 use crate::cpu::Cpu;
 use crate::cpu::decode::Decoded;
-use crate::cpu::decode::OPTIONS;
 use crate::cpu::exec::{branch, runs};
+use crate::cpuid::Model;
 use crate::sys::code::{At, Handler};
 
 /// A set of handlers, identified by address.
@@ -80,16 +80,20 @@ impl Reached {
 
 /// Every handler, found by decoding each opcode with each prefix and form of operands.
 fn all() -> HashMap<usize, String> {
-    let mut search = Search::default();
+    let mut search = Search { decoded: Decoded::for_model(Model::V3), ..Search::default() };
     let prefixes: [&[u8]; 10] =
         [&[], &[0x66], &[0xF2], &[0xF3], &[0xF0], &[0x66, 0xF0], &[0x66, 0xF2], &[0x66, 0xF3], &[0x67], &[0x64]];
     let maps: [&[u8]; 4] = [&[], &[0x0F], &[0x0F, 0x38], &[0x0F, 0x3A]];
     let rexes: [&[u8]; 3] = [&[], &[0x41], &[0x48]];
     let starts = prefixes.iter().flat_map(|prefix| rexes.iter().flat_map(|rex| maps.map(|map| [*prefix, *rex, map].concat())));
-    for start in starts {
+    // Three-byte VEX prefixes for each opcode map, W, L and implied prefix.
+    let vex = (1..=3).flat_map(|map| (0..16).map(move |bits: u8| vec![0xC4, 0xE0 | map, bits >> 3 << 7 | 0x68 | bits & 7]));
+    let without_operand =
+        (1..=3).flat_map(|map| (0..16).map(move |bits: u8| vec![0xC4, 0xE0 | map, bits >> 3 << 7 | 0x78 | bits & 7]));
+    for start in starts.chain(vex).chain(without_operand) {
         for opcode in 0..=u8::MAX {
             // ModRM: a memory form for each value of the reg field, and all register forms.
-            for form in (0..0x40).step_by(8).chain(0xC0..=u8::MAX) {
+            for form in (0..0x40).step_by(8).chain([0x0C]).chain(0xC0..=u8::MAX) {
                 search.instruction(&[&start, &[opcode, form][..]].concat());
             }
         }
@@ -130,7 +134,7 @@ impl Search {
 
     /// Records the handlers of `count` instructions and returns their length in bytes.
     fn block(&mut self, code: &[u8], count: usize) -> usize {
-        let mut decoder = Decoder::new(64, code, OPTIONS);
+        let mut decoder = Decoder::new(64, code, self.decoded.model.decoder_options());
         self.decoded.clear();
         for _ in 0..count {
             let rest = &code[decoder.position()..];
@@ -148,7 +152,10 @@ impl Search {
     fn note(&mut self, code: &[u8]) {
         for op in &self.decoded.ops {
             self.found.entry(op.handler.get() as usize).or_insert_with(|| {
-                let codes: Vec<_> = Decoder::new(64, code, OPTIONS).into_iter().map(|it: Instruction| it.code()).collect();
+                let codes: Vec<_> = Decoder::new(64, code, self.decoded.model.decoder_options())
+                    .into_iter()
+                    .map(|it: Instruction| it.code())
+                    .collect();
                 format!("{codes:?} {code:02x?}")
             });
         }

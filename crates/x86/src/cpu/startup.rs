@@ -5,9 +5,9 @@
 
 use iced_x86::{Code, ConditionCode, Decoder, Instruction, Mnemonic, OpKind, Register};
 
-use crate::cpu::decode::{LONGEST, OPTIONS};
+use crate::cpu::Cpu;
 use crate::cpu::system::{CS, EFER, SS};
-use crate::cpu::{Cpu, cpuid};
+use crate::instructions::LONGEST;
 use crate::state::{Segment, State, Table};
 use crate::sys::alu::{self, Flags};
 use crate::sys::memory::{Place, Wait};
@@ -66,7 +66,7 @@ impl Trampoline<'_> {
             *byte = self.load(at, 1)? as u8;
         }
         let bitness = if code.attributes & WIDE == 0 { 16 } else { 32 };
-        let instruction = Decoder::with_ip(bitness, &bytes, self.state.rip, OPTIONS).decode();
+        let instruction = Decoder::with_ip(bitness, &bytes, self.state.rip, self.cpu.model.decoder_options()).decode();
         self.state.rip = instruction.next_ip();
         self.execute(&instruction)
     }
@@ -112,8 +112,7 @@ impl Trampoline<'_> {
             Mnemonic::Lidt => self.state.idt = self.table(instruction)?,
             Mnemonic::Cpuid => {
                 let [eax, ecx, ..] = self.state.general.map(|value| value as u32);
-                let khz = self.cpu.socket.board().rate().khz();
-                let [eax, ebx, ecx, edx] = cpuid::answer(&self.cpu.leaves, [eax, ecx], self.cpu.index as u32, khz);
+                let [eax, ebx, ecx, edx] = self.cpu.cpuid(eax, ecx);
                 self.state.general[..4].copy_from_slice(&[eax, ecx, edx, ebx].map(u64::from));
             }
             Mnemonic::Rdmsr => {

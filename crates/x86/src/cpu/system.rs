@@ -5,29 +5,18 @@ use std::sync::Arc;
 
 use crate::board::{ClockPage, KvmClock, Tsc, system_time, wall_clock};
 use crate::cpu::Cpu;
-use crate::cpu::cpuid::PHYSICAL_BITS;
 use crate::cpu::time::Time;
+use crate::cpuid::{Model, PHYSICAL_BITS, xcr0};
+use crate::instructions::rflags;
 use crate::state::{BadState, Segment, State, Table};
 use crate::sys::memory::Place;
 use crate::sys::regs::Reg;
 use crate::sys::time::host_tsc;
 
-/// RFLAGS bits other than the arithmetic flags.
-pub(crate) mod rflags {
-    pub(crate) const TRAP: u64 = 1 << 8;
-    pub(crate) const INTERRUPTS: u64 = 1 << 9;
-    pub(crate) const DIRECTION: u64 = 1 << 10;
-    pub(crate) const IOPL: u64 = 3 << 12;
-    pub(crate) const NESTED: u64 = 1 << 14;
-    pub(crate) const RESUME: u64 = 1 << 16;
-    pub(crate) const ALIGNMENT: u64 = 1 << 18;
-    pub(crate) const ID: u64 = 1 << 21;
-    /// All supported bits, except the arithmetic flags.
-    pub(crate) const KEPT: u64 = TRAP | INTERRUPTS | DIRECTION | IOPL | NESTED | RESUME | ALIGNMENT | ID;
-}
-
 mod cr0 {
     pub(super) const PROTECTED: u64 = 1;
+    pub(super) const EMULATE: u64 = 1 << 2;
+    pub(super) const SWITCHED: u64 = 1 << 3;
     pub(super) const WRITE_PROTECT: u64 = 1 << 16;
     pub(super) const NOT_WRITE_THROUGH: u64 = 1 << 29;
     pub(super) const CACHE_DISABLED: u64 = 1 << 30;
@@ -37,8 +26,13 @@ mod cr0 {
 mod cr4 {
     pub(super) const PAE: u64 = 1 << 5;
     pub(super) const GLOBAL_PAGES: u64 = 1 << 7;
-    /// TSD, DE, PSE, PAE, MCE, PGE, PCE, OSFXSR, OSXMMEXCPT.
-    pub(super) const KNOWN: u64 = 0x7FC;
+    pub(super) const OSFXSR: u64 = 1 << 9;
+    pub(super) const OSXSAVE: u64 = 1 << 18;
+
+    /// Returns the bits that a model supports: TSD, DE, PSE, PAE, MCE, PGE, PCE, OSFXSR, OSXMMEXCPT, and perhaps OSXSAVE.
+    pub(super) fn known(model: super::Model) -> u64 {
+        0x7FC | if model == super::Model::V3 { OSXSAVE } else { 0 }
+    }
 }
 
 mod efer {
@@ -65,6 +59,7 @@ pub(crate) struct System {
     pub(crate) cr3: u64,
     pub(crate) cr4: u64,
     pub(crate) efer: u64,
+    pub(crate) xcr0: u64,
     /// Current privilege level.
     pub(crate) privilege: u8,
     /// The six segment registers. The bases of FS and GS are kept in the register file instead.
@@ -103,6 +98,20 @@ impl System {
 
     pub(crate) fn has_syscall(&self) -> bool {
         self.efer & efer::SYSCALL != 0
+    }
+
+    pub(crate) fn has_xsave(&self) -> bool {
+        self.cr4 & cr4::OSXSAVE != 0
+    }
+
+    /// Returns whether the kernel has enabled the YMM registers.
+    pub(crate) fn has_avx(&self) -> bool {
+        self.has_xsave() && self.xcr0 == xcr0::ALL
+    }
+
+    /// Returns whether all vector instructions of a model can run without #UD or #NM.
+    pub(crate) fn has_all_vectors(&self, model: Model) -> bool {
+        self.cr0 & (cr0::EMULATE | cr0::SWITCHED) == 0 && self.cr4 & cr4::OSFXSR != 0 && (model == Model::V2 || self.has_avx())
     }
 
     pub(crate) fn is_downwards(&self) -> bool {
@@ -331,7 +340,7 @@ impl Cpu {
     }
 
     pub(crate) fn set_cr4(&mut self, value: u64) -> Option<()> {
-        if value & !cr4::KNOWN != 0 || value & cr4::PAE == 0 {
+        if value & !cr4::known(self.model) != 0 || value & cr4::PAE == 0 {
             return None;
         }
         self.system.cr4 = value;
@@ -343,7 +352,20 @@ impl Cpu {
         self.tlb.flush(global_too);
         self.jumps.flush(global_too);
         self.paging_cache.flush();
+        if let Some(tier) = &mut self.tier {
+            tier.flush(global_too);
+        }
         self.unlinked = None;
+    }
+
+    /// Flushes the translations of the page of any size that contains a linear address.
+    pub(crate) fn flush_page(&mut self, at: u64) {
+        self.tlb.flush_page(at);
+        self.jumps.invalidate_page(at);
+        self.paging_cache.flush();
+        if let Some(tier) = &mut self.tier {
+            tier.flush_page(at);
+        }
     }
 
     /// Sets the CPL, and selects the matching halves of the TLB and the jump cache.
@@ -379,8 +401,11 @@ impl Cpu {
         {
             return Err(BadState::Mode { cr0: state.cr0, cr4: state.cr4, efer: state.efer });
         }
-        if state.cr4 & !cr4::KNOWN != 0 {
+        if state.cr4 & !cr4::known(self.model) != 0 {
             return Err(BadState::Features { cr4: state.cr4 });
+        }
+        if !xcr0::is_valid(state.xcr0, self.model) {
+            return Err(BadState::ExtendedControl { xcr0: state.xcr0 });
         }
         if (state.rip as i64) << 16 >> 16 != state.rip as i64 {
             return Err(BadState::Address { rip: state.rip });
@@ -396,7 +421,9 @@ impl Cpu {
             (state.cr0, state.cr2, state.cr3, state.cr4, state.efer);
         (system.segments, system.ldt, system.task) = (state.segments, state.ldt, state.task);
         (system.gdt, system.idt, system.debug) = (state.gdt, state.idt, state.debug);
+        system.xcr0 = state.xcr0;
         self.fx.set(&state.fx);
+        self.fx.set_high_halves(if self.model == Model::V3 { &state.ymm_high } else { &[0; 256] });
         (self.activity, self.has_shadow, self.pending) = (state.activity, state.has_shadow, state.pending);
         self.nmi_masked = state.nmi_masked;
         self.accesses = Default::default();
@@ -432,7 +459,9 @@ impl Cpu {
             cr8: self.socket.cr8(),
             efer: system.efer,
             debug: system.debug,
+            xcr0: system.xcr0,
             fx: self.fx.get(),
+            ymm_high: self.fx.high_halves(),
             activity: self.activity,
             has_shadow: self.has_shadow,
             pending: self.pending,
@@ -451,6 +480,7 @@ impl Default for System {
             cr3: 0,
             cr4: state.cr4,
             efer: state.efer,
+            xcr0: state.xcr0,
             privilege: 0,
             segments: state.segments,
             ldt: state.ldt,

@@ -3,8 +3,9 @@
 //! While either is enabled, the CPU executes one instruction at a time with an empty TLB, so that every access takes the slow
 //! path and is checked there. The fast path is unaffected.
 
-use crate::cpu::system::{System, rflags};
+use crate::cpu::system::System;
 use crate::cpu::{Cpu, Event, Exception};
+use crate::instructions::rflags;
 
 /// Indexes into [`System::debug`], after DR0 to DR3.
 const DR6: usize = 4;

@@ -1,18 +1,26 @@
-//! The guest's x87 and SSE registers, and switching of the host's MXCSR.
+//! The guest's x87, SSE and AVX registers, and switching of the host's MXCSR.
 //!
 //! While the guest runs, the host's MXCSR uses the guest's rounding mode and accumulates its exception flags, with all
 //! exceptions masked. Rust code must therefore not use floating point between [`Fx::enter`] and [`Fx::leave`].
 
 use std::arch::asm;
+use std::mem::offset_of;
 
 use super::regs::Reg;
 use super::vector::Vector;
 
-/// The registers as FXSAVE writes them.
+/// The value of a YMM register.
+pub(crate) type Ymm = [u8; 32];
+
+/// The registers as FXSAVE writes them, and what AVX adds.
 #[derive(Clone, Debug)]
 #[repr(C, align(64))]
 pub(crate) struct Fx {
     pub(super) bytes: [u8; 512],
+    /// The upper halves of the YMM registers.
+    high: [[u8; 16]; 16],
+    /// Whether any upper half may be nonzero. It is never set on a host without AVX.
+    has_high: bool,
     /// The guest's MXCSR as last set. Exception flags raised since then are in the host's MXCSR.
     control: u32,
     /// Whether the guest has unmasked any SIMD exception.
@@ -35,11 +43,50 @@ const VECTORS_AT: usize = 160;
 
 impl Default for Fx {
     fn default() -> Self {
-        Self { bytes: crate::state::State::default().fx, control: MASKS, has_unmasked_exceptions: false, host_control: MASKS }
+        let bytes = crate::state::State::default().fx;
+        Self {
+            bytes,
+            high: [[0; 16]; 16],
+            has_high: false,
+            control: MASKS,
+            has_unmasked_exceptions: false,
+            host_control: MASKS,
+        }
     }
 }
 
 impl Fx {
+    /// Offsets for the switch to translated code.
+    pub(super) const LOW_HALVES_AT: usize = offset_of!(Self, bytes) + VECTORS_AT;
+    pub(super) const HIGH_HALVES_AT: usize = offset_of!(Self, high);
+    pub(super) const HAS_HIGH_HALVES_AT: usize = offset_of!(Self, has_high);
+
+    pub(crate) fn high_halves(&self) -> [u8; 256] {
+        self.high.as_flattened().try_into().expect("16 registers")
+    }
+
+    pub(crate) fn set_high_halves(&mut self, bytes: &[u8; 256]) {
+        self.high.as_flattened_mut().copy_from_slice(bytes);
+        self.has_high = *bytes != [0; 256];
+    }
+
+    #[inline(always)]
+    pub(crate) fn ymm(&self, number: u8) -> Ymm {
+        let number = usize::from(number & 15);
+        let mut value = [0; 32];
+        value[..16].copy_from_slice(&self.bytes[VECTORS_AT + 16 * number..][..16]);
+        value[16..].copy_from_slice(&self.high[number]);
+        value
+    }
+
+    #[inline(always)]
+    pub(crate) fn set_ymm(&mut self, number: u8, value: &Ymm) {
+        let number = usize::from(number & 15);
+        self.bytes[VECTORS_AT + 16 * number..][..16].copy_from_slice(&value[..16]);
+        self.high[number].copy_from_slice(&value[16..]);
+        self.has_high |= self.high[number] != [0; 16];
+    }
+
     pub(crate) fn get(&self) -> [u8; 512] {
         self.bytes
     }

@@ -5,7 +5,7 @@ use std::os::fd::FromRawFd;
 use std::ptr;
 
 use super::memory::Ram;
-use super::shared::SharedCode;
+use crate::{Cpu, LoggedBlock, SHARED_CODE_FILE_LEN};
 
 /// Size of each region in bytes.
 pub(crate) const REGION: usize = 32 << 12;
@@ -49,15 +49,17 @@ impl Guarded {
     }
 }
 
-/// Decodes blocks of the first region as shared code.
-pub(crate) fn shared_code(blocks: &[u64], low: &[u8; REGION]) -> SharedCode {
+/// Makes a CPU use blocks of the first region as shared code.
+pub(crate) fn share_code(cpu: &mut Cpu, blocks: &[LoggedBlock], low: &[u8; REGION]) {
     // SAFETY: the name is a C string.
     let descriptor = unsafe { libc::memfd_create(c"shared-code".as_ptr(), libc::MFD_CLOEXEC) };
     assert!(descriptor >= 0, "failed to create a memfd");
     // SAFETY: the descriptor is new.
     let file = unsafe { File::from_raw_fd(descriptor) };
-    file.set_len(SharedCode::FILE_LEN as u64).expect("a memfd can grow");
-    crate::decode_shared(blocks, |page| low.as_chunks().0.get(page as usize >> 12), &file).expect("a memfd can be written");
-    // SAFETY: the file has just been decoded, and its only descriptor is closed on return.
-    unsafe { SharedCode::map(&file) }.expect("a memfd can be mapped").expect("this process has written it")
+    file.set_len(SHARED_CODE_FILE_LEN as u64).expect("a memfd can grow");
+
+    cpu.write_shared_code(blocks, |page| low.as_chunks().0.get(page as usize >> 12), &file).expect("a memfd can be written");
+    // SAFETY: the file has just been written, and its only descriptor is closed on return.
+    let is_used = unsafe { cpu.use_shared_code(&file) }.expect("a memfd can be mapped");
+    assert!(is_used, "this CPU has written the file");
 }

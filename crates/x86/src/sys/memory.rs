@@ -1,4 +1,4 @@
-//! Raw access to guest memory: RAM regions, the TLB, and loads and stores.
+//! Raw access to guest memory: RAM regions, and loads and stores.
 //!
 //! Every [`Place`] is derived from a region in this module, so a guest address can never reach other host memory.
 
@@ -6,7 +6,6 @@ use std::arch::{asm, global_asm};
 use std::fmt;
 use std::sync::atomic::AtomicU32;
 
-use super::jumps::Mapping;
 use super::vector::Vector;
 use crate::cpu::memory::NotRam;
 
@@ -73,7 +72,7 @@ impl Ram {
 
 /// A host address that has been checked to be in guest memory.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Place(usize);
+pub(crate) struct Place(pub(super) usize);
 
 impl Place {
     /// Reads `SIZE` bytes, zero-extended.
@@ -143,6 +142,11 @@ impl Place {
     #[inline(always)]
     fn after(self, bytes: usize) -> Self {
         Self(self.0 + bytes)
+    }
+
+    /// Whether `other` is `bytes` further on in the host's memory.
+    pub(crate) fn is_followed_by(self, bytes: u64, other: Self) -> bool {
+        self.0 + bytes as usize == other.0
     }
 
     /// Atomically writes `new` if the memory equals `old`. Returns the previous value.
@@ -332,112 +336,6 @@ pub unsafe fn leave_wait(signal: libc::c_int, context: *mut libc::c_void) -> boo
         *rip = target as i64;
     }
     waits
-}
-
-const ENTRIES: usize = 512;
-
-/// A TLB entry for one privilege mode. A free entry has tags that match no address.
-#[derive(Clone, Copy, Debug)]
-#[repr(C, align(32))]
-struct Entry {
-    read: u64,
-    write: u64,
-    /// Offset from the linear address to the host address.
-    addend: u64,
-    /// Guest-physical page address. Bit 0: global page. Bit 1: part of a large page.
-    page: u64,
-}
-
-const FREE: Entry = Entry { read: 1, write: 1, addend: 0, page: 0 };
-
-/// A direct-mapped TLB. The lower half is for supervisor mode, the upper half for user mode.
-#[derive(Debug)]
-pub(crate) struct Tlb {
-    is_empty: bool,
-    /// Whether any entry is part of a large page.
-    has_large: bool,
-    /// Index of the current mode's first entry.
-    half: usize,
-    entries: [Entry; 2 * ENTRIES],
-}
-
-impl Default for Tlb {
-    fn default() -> Self {
-        Self { is_empty: true, has_large: false, half: 0, entries: [FREE; 2 * ENTRIES] }
-    }
-}
-
-impl Tlb {
-    pub(crate) fn set_user(&mut self, user: bool) {
-        self.half = if user { ENTRIES } else { 0 };
-    }
-
-    /// Returns the host location of an access, if it lies within one cached page that permits it.
-    #[inline(always)]
-    pub(crate) fn find<const SIZE: u8, const WRITE: bool>(&self, at: u64) -> Option<Place> {
-        // Compute the entry's byte offset in the table instead of its index, which saves one shift instruction.
-        let offset = (at >> (12 - size_of::<Entry>().ilog2())) as usize & ((ENTRIES - 1) * size_of::<Entry>());
-        let entry = self.entries.as_ptr().wrapping_add(self.half).wrapping_byte_add(offset);
-        // SAFETY: `half` is 0 or `ENTRIES`, and the offset covers fewer than `ENTRIES` entries.
-        let entry = unsafe { &*entry };
-        let tag = if WRITE { entry.write } else { entry.read };
-        // Compare the tag with the page of the access's last byte, so that an access that crosses a page boundary misses.
-        (tag == (at.wrapping_add(u64::from(SIZE) - 1) & !0xFFF)).then(|| Place(at.wrapping_add(entry.addend) as usize))
-    }
-
-    /// Like [`Self::find`], for any number of bytes.
-    #[inline(always)]
-    pub(crate) fn find_range(&self, at: u64, size: u64, write: bool) -> Option<Place> {
-        let first = if write { self.find::<1, true>(at) } else { self.find::<1, false>(at) };
-        first.filter(|_| size <= 0x1000 - (at & 0xFFF))
-    }
-
-    /// Caches the translation of linear address `at` to guest-physical `page` and `host`.
-    pub(crate) fn insert(&mut self, at: u64, page: u64, host: Place, write: bool, mapping: Mapping) {
-        let Mapping { global, is_large } = mapping;
-        self.is_empty = false;
-        self.has_large |= is_large;
-        let tag = at & !0xFFF;
-        let entry = &mut self.entries[((at >> 12) as usize & (ENTRIES - 1)) + self.half];
-        let page = page & !0xFFF | u64::from(is_large) << 1 | u64::from(global);
-        let may_write = write || (entry.read == tag && entry.write == tag && entry.page == page);
-        let addend = (host.0 as u64 & !0xFFF).wrapping_sub(tag);
-        *entry = Entry { read: tag, write: if may_write { tag } else { 1 }, addend, page };
-    }
-
-    pub(crate) fn flush(&mut self, global_too: bool) {
-        if self.is_empty {
-            return;
-        }
-        self.is_empty = global_too;
-        self.has_large &= !global_too;
-        for entry in &mut self.entries {
-            if global_too || entry.page & 1 == 0 {
-                *entry = FREE;
-            }
-        }
-    }
-
-    pub(crate) fn flush_page(&mut self, at: u64) {
-        let index = (at >> 12) as usize & (ENTRIES - 1);
-        self.entries[index] = FREE;
-        self.entries[index + ENTRIES] = FREE;
-        if !self.has_large {
-            return;
-        }
-        // A large page is cached as many 4 KiB entries. Invalidate all large-page entries in the same 1 GiB region, which
-        // covers both 2 MiB and 1 GiB pages.
-        for entry in self.entries.iter_mut().filter(|entry| entry.page & 2 != 0 && (entry.read ^ at) >> 30 == 0) {
-            *entry = FREE;
-        }
-    }
-
-    /// Removes write permission from all entries for a guest-physical page.
-    pub(crate) fn revoke_write_access(&mut self, page: u64) {
-        for entry in self.entries.iter_mut().filter(|entry| entry.page & !0xFFF == page) {
-            entry.write = 1;
-        }
-    }
 }
 
 /// Returns freed heap memory to the kernel.

@@ -1,7 +1,8 @@
-//! The files through which CPUs in different processes share decoded code: see [`crate::cpu::shared`].
+//! The files through which CPUs in different processes share code: see [`crate::cpu::shared`].
 //!
 //! ```text
-//! shared code   key, number of index words, number of operations, the index, padding to a page boundary, the operations
+//! shared code   a header, the index of the decoded blocks; then, each at a fixed offset: the index of the units,
+//!               the operations, and the code of the units
 //! block log     one word for each block, until the first zero
 //! ```
 
@@ -15,64 +16,142 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use memmap2::{Advice, MmapOptions, MmapRaw, UncheckedAdvice};
 
 use super::code::{Arena, At, OPS, Op};
+use super::native::UNIT_ALIGNMENT;
+use crate::cpu::Cpu;
+use crate::cpu::page_index::PageIndex;
+use crate::layout::{PRIVATE_CODE_LEN, Position, SHARED_CODE_LEN};
+use crate::translator::Unit;
 
-const HEADER_WORDS: usize = 3;
-/// Maximum length of the index in words (4 MiB, with the header).
-pub(crate) const INDEX_WORDS_MAX: usize = (512 << 10) - HEADER_WORDS;
+/// The key, and the lengths of the four parts.
+const HEADER_WORDS: usize = 5;
+const INDEX_LEN: usize = 4 << 20;
+/// Maximum lengths of the indexes in words.
+pub(crate) const INDEX_WORDS_MAX: usize = INDEX_LEN / 8 - HEADER_WORDS;
+pub(crate) const UNIT_INDEX_WORDS_MAX: usize = 4 << 20;
+/// The part of the units and of their index that is mapped in advance. It has the code that children run first.
+pub(super) const POPULATED_LEN: usize = 2 << 20;
+
+const UNIT_INDEX_AT: usize = INDEX_LEN;
+const OPS_AT: usize = UNIT_INDEX_AT + 8 * UNIT_INDEX_WORDS_MAX;
+const UNITS_AT: usize = OPS_AT + OPS * size_of::<Op>();
+
+/// Size of a file of shared code in bytes. Only the parts that are written take memory.
+pub const SHARED_CODE_FILE_LEN: usize = UNITS_AT + SHARED_CODE_LEN;
 
 /// Identifies this process and its forks. Operations contain the addresses of their handlers, which differ in other processes.
 pub(crate) static KEY: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(0));
 
-const fn ops_offset(index_words: usize) -> usize {
-    ((HEADER_WORDS + index_words) * 8).next_multiple_of(4096)
-}
-
-/// Writes the index and the operations to `file`.
-pub(crate) fn write(file: &File, index: &[u64], ops: &Arena) -> io::Result<()> {
-    assert!(index.len() <= INDEX_WORDS_MAX, "the index is limited while it is built");
-    let header = [*KEY, index.len() as u64, ops.len() as u64];
-    let bytes: Vec<u8> = header.iter().chain(index).flat_map(|word| word.to_le_bytes()).collect();
-    file.write_all_at(&bytes, 0)?;
-    ops.write_to(file, ops_offset(index.len()))
-}
-
-/// One CPU's copy-on-write mapping of decoded code.
+/// Writes a file of shared code.
 #[derive(Debug)]
-pub struct SharedCode {
-    map: MmapRaw,
-    index_words: usize,
-    ops: usize,
+pub(crate) struct Writer<'a> {
+    file: &'a File,
+    units_len: usize,
 }
 
-impl SharedCode {
-    /// Size of the file in bytes. Only the part that is written takes memory.
-    pub const FILE_LEN: usize = ops_offset(INDEX_WORDS_MAX) + OPS * size_of::<Op>();
+impl<'a> Writer<'a> {
+    pub(crate) fn new(file: &'a File) -> Self {
+        Self { file, units_len: 0 }
+    }
 
-    /// Maps a file of decoded code. Returns `None` if the process that wrote it is not related to this one by forks, after
-    /// [`prepare`](crate::prepare).
+    /// Returns the position for which the next unit must be translated.
+    pub(crate) fn next_position(&self) -> Position {
+        Position((PRIVATE_CODE_LEN + self.units_len) as u32)
+    }
+
+    pub(crate) fn has_room_for(&self, unit: &Unit) -> bool {
+        self.units_len + unit.code().len() <= SHARED_CODE_LEN
+    }
+
+    pub(crate) fn add(&mut self, unit: &Unit) -> io::Result<()> {
+        assert!(unit.position() == self.next_position() && self.has_room_for(unit));
+        self.file.write_all_at(unit.code(), (UNITS_AT + self.units_len) as u64)?;
+        self.units_len += unit.code().len().next_multiple_of(UNIT_ALIGNMENT);
+        Ok(())
+    }
+
+    pub(crate) fn finish(self, key: u64, index: &[u64], ops: &Arena, unit_index: &[u64]) -> io::Result<()> {
+        assert!(
+            index.len() <= INDEX_WORDS_MAX && unit_index.len() <= UNIT_INDEX_WORDS_MAX,
+            "indexes are limited while they are built"
+        );
+        let header = [key, index.len() as u64, ops.len() as u64, unit_index.len() as u64, self.units_len as u64];
+
+        self.write_words(0, &header)?;
+        self.write_words(8 * HEADER_WORDS, index)?;
+        self.write_words(UNIT_INDEX_AT, unit_index)?;
+        ops.write_to(self.file, OPS_AT)
+    }
+
+    fn write_words(&self, offset: usize, words: &[u64]) -> io::Result<()> {
+        const CHUNK_WORDS: usize = 16 << 10;
+
+        for (chunk, offset) in words.chunks(CHUNK_WORDS).zip((offset as u64..).step_by(8 * CHUNK_WORDS)) {
+            let bytes: Vec<u8> = chunk.iter().flat_map(|word| word.to_le_bytes()).collect();
+            self.file.write_all_at(&bytes, offset)?;
+        }
+        Ok(())
+    }
+}
+
+impl Cpu {
+    /// Makes the CPU use a file of shared code wherever its memory has the same instructions. Returns `false` if the file was
+    /// written for another kind of CPU, or by a process that is not related to this one by forks after [`prepare`](crate::prepare).
     ///
     /// # Errors
     /// If the file cannot be mapped.
     ///
     /// # Safety
-    /// The file has [`Self::FILE_LEN`] bytes, was written by [`decode_shared`](crate::decode_shared), and never changes again.
-    pub unsafe fn map(file: &File) -> io::Result<Option<Self>> {
+    /// The file was written by [`Cpu::write_shared_code`], and never changes again.
+    pub unsafe fn use_shared_code(&mut self, file: &File) -> io::Result<bool> {
         // SAFETY: the caller guarantees that the file does not change.
-        let map = MmapRaw::from(unsafe { MmapOptions::new().len(Self::FILE_LEN).no_reserve_swap().map_copy(file) }?);
+        let map = MmapRaw::from(unsafe { MmapOptions::new().len(UNITS_AT).no_reserve_swap().map_copy(file) }?);
         map.advise(Advice::DontFork)?;
         // SAFETY: the mapping is aligned, and longer than the header.
-        let [key, index_words, ops] = unsafe { map.as_ptr().cast::<[u64; HEADER_WORDS]>().read() };
-        let is_usable = key == *KEY && index_words <= INDEX_WORDS_MAX as u64 && ops <= OPS as u64;
-        Ok(is_usable.then_some(Self { map, index_words: index_words as usize, ops: ops as usize }))
+        let [key, lengths @ ..] = unsafe { map.as_ptr().cast::<[u64; HEADER_WORDS]>().read() };
+        let [index_words, ops, unit_index_words, units_len] = lengths.map(|length| length as usize);
+
+        let fits = index_words <= INDEX_WORDS_MAX
+            && unit_index_words <= UNIT_INDEX_WORDS_MAX
+            && ops <= OPS
+            && units_len <= SHARED_CODE_LEN;
+        if key != self.shared_code_key() || !fits {
+            return Ok(false);
+        }
+
+        self.use_shared_blocks(SharedCode { map, index_words, ops, unit_index_words });
+        if let Some(tier) = &mut self.tier {
+            // SAFETY: the key shows that the units were translated for a CPU like this one, and the file does not change.
+            tier.use_shared(|code| units_len != 0 && unsafe { code.map_shared(file, UNITS_AT, units_len) }.is_ok());
+        }
+        Ok(true)
+    }
+}
+
+/// One CPU's copy-on-write mapping of the indexes and operations of shared code.
+#[derive(Debug)]
+pub(crate) struct SharedCode {
+    map: MmapRaw,
+    index_words: usize,
+    ops: usize,
+    unit_index_words: usize,
+}
+
+impl SharedCode {
+    pub(crate) fn index(&self) -> PageIndex<'_> {
+        self.words(8 * HEADER_WORDS, self.index_words)
     }
 
-    pub(crate) fn index(&self) -> &[u64] {
-        // SAFETY: `map` has checked that the index lies within the mapping. Nothing writes to this part.
-        unsafe { std::slice::from_raw_parts(self.map.as_ptr().cast::<u64>().wrapping_add(HEADER_WORDS), self.index_words) }
+    pub(crate) fn unit_index(&self) -> PageIndex<'_> {
+        self.words(UNIT_INDEX_AT, self.unit_index_words)
+    }
+
+    fn words(&self, offset: usize, count: usize) -> PageIndex<'_> {
+        // SAFETY: both indexes were checked to lie within the mapping. Nothing writes to them.
+        PageIndex(unsafe { std::slice::from_raw_parts(self.map.as_ptr().wrapping_add(offset).cast(), count) })
     }
 
     fn first_op(&self) -> *mut Op {
-        self.map.as_mut_ptr().wrapping_add(ops_offset(self.index_words)).cast()
+        self.map.as_mut_ptr().wrapping_add(OPS_AT).cast()
     }
 
     /// Returns the block that the index lists with this position.
@@ -88,11 +167,17 @@ impl SharedCode {
         op.address().wrapping_sub(self.first_op().addr()) < self.ops * size_of::<Op>()
     }
 
-    /// Maps all pages now, which is cheaper than a page fault for each.
+    /// Maps the pages that a guest starts with now, which is cheaper than a page fault for each.
     pub(crate) fn populate(&self) {
-        let length = ops_offset(self.index_words) + self.ops * size_of::<Op>();
-        // The pages are still mapped on demand if this fails.
-        self.map.advise_range(Advice::PopulateRead, 0, length).unwrap_or_default();
+        let first_used = match self.unit_index_words {
+            0 => [(0, 8 * (HEADER_WORDS + self.index_words)), (OPS_AT, self.ops * size_of::<Op>())],
+            words => [(0, 8 * HEADER_WORDS), (UNIT_INDEX_AT, POPULATED_LEN.min(8 * words))],
+        };
+
+        for (offset, length) in first_used {
+            // The pages are still mapped on demand if this fails.
+            self.map.advise_range(Advice::PopulateRead, offset, length).unwrap_or_default();
+        }
     }
 
     /// Discards this CPU's changes to the operations. No chain may be running, and the caller must discard every [`At`].
@@ -103,7 +188,7 @@ impl SharedCode {
     }
 }
 
-/// A file in which a machine's CPUs list the blocks that they had to decode. Another process may read it at any time.
+/// A file in which a machine's CPUs list the blocks that shared code lacks. Another process may read it at any time.
 #[derive(Debug)]
 pub struct BlockLog {
     map: MmapRaw,
@@ -112,7 +197,7 @@ pub struct BlockLog {
 
 impl BlockLog {
     /// Size of the file in bytes.
-    pub const FILE_LEN: usize = 512 << 10;
+    pub const FILE_LEN: usize = 2 << 20;
 
     /// Maps a file of [`Self::FILE_LEN`] zeros.
     ///

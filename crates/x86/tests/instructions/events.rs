@@ -219,6 +219,25 @@ fn a_long_sleep_releases_all_decoded_code() {
 }
 
 #[test]
+fn a_long_sleep_releases_all_translated_code() {
+    for (sleep, is_kept) in [(Duration::from_millis(100), true), (Duration::from_secs(8), false)] {
+        let code = program!("mov ecx, 100", "2:", ".rept 500", "bswap rax", ".endr", "dec ecx", "jnz 2b", "sti", "hlt");
+        let mut machine = crate::machine::Engine::translator(2).run(|| with_interrupts(code));
+        let board = std::sync::Arc::clone(&machine.board);
+        x86::prepare();
+
+        let waker = std::thread::spawn(move || {
+            std::thread::sleep(sleep);
+            board.msi(0xFEE0_0000, 0x50)
+        });
+        assert_eq!(machine.run_to_handler(0).unwrap().vector, 30);
+
+        let kept = machine.cpu.translated_bytes();
+        assert!(waker.join().unwrap() && (kept >= 1000) == is_kept, "{kept} bytes after {sleep:?}");
+    }
+}
+
+#[test]
 fn a_timer_ends_a_halt() {
     let code = program!(
         "mov ecx, 0x6E0",

@@ -6,7 +6,9 @@ use fastrand::Rng;
 use iced_x86::{
     Code, ConstantOffsets, CpuidFeature, Decoder, DecoderOptions, FlowControl, Instruction, Mnemonic, OpKind, Register,
 };
+use x86::cpuid::Model;
 
+use crate::machine::Engine;
 use crate::machine::native::{CODE, CODE_BYTES, Case, DATA, FS, GS};
 
 /// A random instruction generator. It holds encodings of all the instructions to be compared with the host CPU.
@@ -25,10 +27,13 @@ struct Template {
     has_memory: bool,
 }
 
+/// The first byte of a three-byte VEX prefix.
+const VEX: u8 = 0xC4;
 const OPTIONS: u32 = DecoderOptions::NO_MPFX_0FBC | DecoderOptions::NO_MPFX_0FBD | DecoderOptions::NO_WBNOINVD;
 
 pub(crate) fn decode(bytes: &[u8], rip: u64) -> (Instruction, ConstantOffsets) {
-    let mut decoder = Decoder::with_ip(64, bytes, rip, OPTIONS);
+    let options = if Engine::current().model == Model::V3 { DecoderOptions::NO_WBNOINVD } else { OPTIONS };
+    let mut decoder = Decoder::with_ip(64, bytes, rip, options);
     let instruction = decoder.decode();
     (instruction, decoder.get_constant_offsets(&instruction))
 }
@@ -36,28 +41,40 @@ pub(crate) fn decode(bytes: &[u8], rip: u64) -> (Instruction, ConstantOffsets) {
 impl Generator {
     /// Searches all opcodes for the instructions that `wanted` accepts.
     pub(crate) fn new(wanted: impl Fn(&Instruction) -> bool) -> Self {
-        let mut found: BTreeMap<u32, (Code, Vec<Template>)> = BTreeMap::new();
+        let mut starts = Vec::new();
         for map in [&[][..], &[0x0F], &[0x0F, 0x38], &[0x0F, 0x3A]] {
             for prefixes in [&[][..], &[0x66], &[0xF2], &[0xF3], &[0x66, 0xF2], &[0x66, 0xF3], &[0x67]] {
-                for (rex, opcode) in [0, 0x48].into_iter().flat_map(|rex| (0..=255).map(move |opcode| (rex, opcode))) {
-                    // ModRM: a memory form for each value of the reg field, and all register forms.
-                    for modrm in (0..8).map(|middle| middle << 3).chain(0xC0..=0xFF) {
-                        let opcode = [map, &[opcode]].concat();
-                        let template = Template { prefixes: prefixes.to_vec(), rex, opcode, modrm, has_memory: false };
-                        let (instruction, _) = decode(&template.bytes(&[], 0, modrm, &[0; 8]), CODE);
-                        if wanted(&instruction) {
-                            let (_, templates) =
-                                found.entry(instruction.code() as u32).or_insert((instruction.code(), Vec::new()));
-                            let has_memory = instruction.op_kinds().any(|kind| kind == OpKind::Memory);
-                            let template = Template { has_memory, ..template };
-                            // Limit memory forms and register forms separately. Memory forms are found first and would
-                            // otherwise use up the limit.
-                            let alike = templates.iter().filter(|other| other.has_memory == has_memory).count();
-                            if alike < if has_memory { 8 } else { 4 } {
-                                templates.push(template);
-                            }
-                        }
-                    }
+                starts.extend([0, 0x48].map(|rex| (prefixes, rex, map.to_vec())));
+            }
+        }
+        if Engine::current().model == Model::V3 {
+            // VEX prefixes for each opcode map, W, L and implied prefix. Gathers need a mask register that is not the first.
+            for (map, bits) in (1..=3).flat_map(|map| (0..16u8).map(move |bits| (map, bits >> 3 << 7 | bits & 7))) {
+                starts.push((&[], 0, vec![VEX, 0xE0 | map, bits | 0x78]));
+                starts.extend((map == 2).then(|| (&[][..], 0, vec![VEX, 0xE0 | map, bits | 0x68])));
+            }
+        }
+
+        let mut found: BTreeMap<u32, (Code, Vec<Template>)> = BTreeMap::new();
+        for ((prefixes, rex, start), opcode) in starts.iter().flat_map(|start| (0..=255).map(move |opcode| (start, opcode))) {
+            // ModRM: a memory form for each value of the reg field, and all register forms, or for VEX one for each value.
+            let is_vex = start.first() == Some(&VEX);
+            let register_forms = (0xC0..=0xFF).step_by(if is_vex { 8 } else { 1 });
+            for modrm in (0..8).map(|middle| middle << 3).chain(register_forms).chain(is_vex.then_some(0x0C)) {
+                let opcode = [start, &[opcode][..]].concat();
+                let template = Template { prefixes: prefixes.to_vec(), rex: *rex, opcode, modrm, has_memory: false };
+                let (instruction, _) = decode(&template.bytes(&[], 0, modrm, &[0; 8]), CODE);
+                if !wanted(&instruction) {
+                    continue;
+                }
+
+                let (_, templates) = found.entry(instruction.code() as u32).or_insert((instruction.code(), Vec::new()));
+                let has_memory = instruction.op_kinds().any(|kind| kind == OpKind::Memory);
+                // Limit memory forms and register forms separately. Memory forms are found first and would otherwise use up the
+                // limit.
+                let alike = templates.iter().filter(|other| other.has_memory == has_memory).count();
+                if alike < if has_memory { 8 } else { 4 } {
+                    templates.push(Template { has_memory, ..template });
                 }
             }
         }
@@ -112,7 +129,18 @@ impl Template {
         while after.len() < 14 {
             after.extend_from_slice(&value(rng).to_le_bytes()[..rng.usize(1..9)]);
         }
-        self.bytes(&before, rex, modrm, &after)
+        if self.opcode[0] != VEX || self.opcode.len() != 4 {
+            return self.bytes(&before, rex, modrm, &after);
+        }
+
+        // Vary the register extensions, sometimes VEX.vvvv, and sometimes use the two-byte prefix.
+        let mut opcode = self.opcode.clone();
+        opcode[1] ^= rng.u8(..8) << 5;
+        opcode[2] ^= if rng.u8(..4) == 0 { 0 } else { rng.u8(..16) << 3 };
+        if opcode[1] & 0x7F == 0x61 && opcode[2] < 0x80 {
+            opcode = vec![0xC5, opcode[1] & 0x80 | opcode[2], opcode[3]];
+        }
+        Self { opcode, ..self.clone() }.bytes(&before, 0, modrm, &after)
     }
 }
 
@@ -181,7 +209,8 @@ fn fill(rng: &mut Rng, instruction: Instruction, offsets: ConstantOffsets, mut c
             _ => 0,
         };
         let to = address(rng).wrapping_sub(segment);
-        let (base, index) = (instruction.memory_base(), instruction.memory_index());
+        let base = instruction.memory_base();
+        let index = if instruction.is_vsib() { Register::None } else { instruction.memory_index() };
         if base.is_gpr() {
             let indexed = match index {
                 Register::None => 0,
@@ -208,7 +237,10 @@ fn fill(rng: &mut Rng, instruction: Instruction, offsets: ConstantOffsets, mut c
     let fx = initial_fx();
     // Randomize the arithmetic flags, and half of the time also the direction flag (DF).
     let rflags = rng.u64(..) & if rng.bool() { 0xCD5 } else { 0x8D5 } | 0x202;
-    (instruction, Case { general, rip: instruction.ip(), rflags, code, repeats, traps: needs_trap(&instruction), fx })
+    (
+        instruction,
+        Case { general, rip: instruction.ip(), rflags, code, repeats, traps: needs_trap(&instruction), fx, ymm_high: [0; 256] },
+    )
 }
 
 /// The floating-point registers of a new process.
@@ -229,6 +261,12 @@ fn needs_trap(instruction: &Instruction) -> bool {
 
 fn number(register: Register) -> usize {
     register.full_register().number()
+}
+
+/// Matches the instructions that x86-64-v3 adds for general-purpose registers.
+pub(crate) fn is_integer_of_v3(instruction: &Instruction) -> bool {
+    use CpuidFeature::{BMI1, BMI2, LZCNT, MOVBE};
+    instruction.cpuid_features().iter().all(|feature| [BMI1, BMI2, LZCNT, MOVBE].contains(feature))
 }
 
 /// Matches all instructions up to x86-64-v2 that use no floating-point registers.

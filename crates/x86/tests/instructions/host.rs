@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use crate::amd;
-use crate::generate::{Generator, is_integer};
-use crate::interpreted::Interpreted;
+use crate::generate::{Generator, is_integer, is_integer_of_v3};
+use crate::interpreted::{Interpreted, dead_flags};
+use crate::machine::Engine;
 use crate::machine::native::{BATCH, CODE, CODE_BYTES, Case, Native, Outcome, Page, READABLE};
 use fastrand::Rng;
 use iced_x86::{Code, Instruction, Mnemonic, RflagsBits};
@@ -52,6 +53,19 @@ fn integer_instructions_match_the_host_cpu() {
 }
 
 #[test]
+fn translated_integer_instructions_match_the_host_cpu() {
+    Engine::EAGER.run(|| compare(&mut Rng::with_seed(seed()), count(50_000, 1_000_000), 0));
+}
+
+#[test]
+fn integer_instructions_of_v3_match_the_host_cpu() {
+    let rng = &mut Rng::with_seed(seed());
+    for engine in [Engine::INTERPRETER, Engine::EAGER].into_iter().filter_map(Engine::with_v3) {
+        engine.run(|| compare_kind(rng, count(10_000, 200_000), 0, is_integer_of_v3));
+    }
+}
+
+#[test]
 fn integer_alignment_checks_match_the_host_cpu() {
     compare(&mut Rng::with_seed(seed()), count(50_000, 500_000), 1 << 18);
 }
@@ -64,7 +78,16 @@ fn read_only_pages_of_the_host_are_present_in_the_first_case() {
         code[..2].copy_from_slice(&[0x88, 0x00]);
         let mut fx = [0; 512];
         fx[24..26].copy_from_slice(&0x1F80u16.to_le_bytes());
-        let case = Case { general: [address; 16], rip: CODE, rflags: 0x202, code, repeats: false, traps: false, fx };
+        let case = Case {
+            general: [address; 16],
+            rip: CODE,
+            rflags: 0x202,
+            code,
+            repeats: false,
+            traps: false,
+            fx,
+            ymm_high: [0; 256],
+        };
         let mut native = Native::new(&[0; 4096]);
         let outcome = &native.run(&[[0; 4096]; 3], &[case])[0];
         assert_eq!((outcome.vector, outcome.cr2, outcome.error_code), (14, address, 7));
@@ -73,7 +96,10 @@ fn read_only_pages_of_the_host_are_present_in_the_first_case() {
 
 /// Compares `cases` random instructions, with `flags` set in addition to the random RFLAGS.
 pub(crate) fn compare(rng: &mut Rng, cases: u64, flags: u64) {
-    let wanted = |instruction: &Instruction| is_integer(instruction) && is_comparable(instruction);
+    compare_kind(rng, cases, flags, |instruction| is_integer(instruction) && is_comparable(instruction));
+}
+
+pub(crate) fn compare_kind(rng: &mut Rng, cases: u64, flags: u64, wanted: fn(&Instruction) -> bool) {
     let generator = Generator::new(wanted);
     let page = |rng: &mut Rng| -> Page { std::array::from_fn(|_| rng.u8(..)) };
     let readable = page(rng);
@@ -86,7 +112,7 @@ pub(crate) fn compare(rng: &mut Rng, cases: u64, flags: u64) {
         batch.iter_mut().for_each(|(_, case)| case.rflags |= flags);
         let plain: Vec<Case> = batch.iter().map(|(_, case)| case.clone()).collect();
         for ((instruction, case), expected) in batch.iter().zip(native.run(&memory, &plain)) {
-            let traps = case.traps || rng.bool();
+            let traps = case.traps || Engine::current().tuning.is_none() && rng.bool();
             *compared.get_mut(&(instruction.code() as u32)).expect("the generator lists this code") += 1;
             let difference = match interpreted.run(&memory, case, traps, rng.bool()) {
                 Ok(found) => difference(instruction, case, expected, &found),
@@ -155,6 +181,10 @@ pub(crate) fn difference(instruction: &Instruction, case: &Case, expected: &Outc
         // checks.
         return None;
     }
+    if expected.vector == 14 && instruction.mnemonic() == Mnemonic::Movbe {
+        // The host may store the part in the first page before it faults on the second.
+        return None;
+    }
     let differs = |(page, (a, b)): (usize, (&Page, &Page))| {
         let at = (0..4096).find(|at| a[*at] != b[*at])?;
         Some(format!("byte {at:#x} of page {page} is {:#x}, not {:#x}", b[at], a[at]))
@@ -168,10 +198,11 @@ pub(crate) fn difference(instruction: &Instruction, case: &Case, expected: &Outc
 /// Returns the mask of RFLAGS bits that are defined afterwards. A fault preserves all flags.
 fn flags_of(instruction: &Instruction, faults: bool) -> u64 {
     let all = 0x24_4CD5;
-    if faults {
-        return all;
-    }
-    let undefined = instruction.rflags_undefined();
+    all & !if faults { dead_flags(instruction) } else { to_rflags(instruction.rflags_undefined()) }
+}
+
+/// Converts iced's arithmetic flags to those of RFLAGS.
+pub(crate) fn to_rflags(flags: u32) -> u64 {
     let bits = [
         (RflagsBits::OF, 0x800),
         (RflagsBits::SF, 0x80),
@@ -180,5 +211,5 @@ fn flags_of(instruction: &Instruction, faults: bool) -> u64 {
         (RflagsBits::CF, 1),
         (RflagsBits::PF, 4),
     ];
-    bits.into_iter().filter(|(bit, _)| undefined & bit != 0).fold(all, |flags, (_, bit)| flags & !bit)
+    bits.into_iter().filter(|(bit, _)| flags & bit != 0).map(|(_, bit)| bit).sum()
 }

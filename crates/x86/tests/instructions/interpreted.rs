@@ -1,17 +1,18 @@
-//! Runs cases on the interpreter, in ring 3, with the same pages and segments as the native process.
+//! Runs cases on the current engine, in ring 3, with the same pages and segments as the native process.
 
+use x86::cpuid::Model;
 use x86::{Segment, State};
 
-use crate::machine::Machine;
 use crate::machine::native::{ABSENT, CODE, Case, DATA, FS, GS, Outcome, Page, READABLE, WRITABLE};
 use crate::machine::tables::{in_ring_3, with_tables};
+use crate::machine::{Engine, Machine};
 
 /// Base of a second mapping of all memory, for ring 0 only.
 const KERNEL: u64 = 0xFFFF_8000_0000_0000;
 const TRAP: u64 = 1 << 8;
 
 pub(crate) struct Interpreted {
-    machine: Machine,
+    pub(crate) machine: Machine,
 }
 
 impl Interpreted {
@@ -36,8 +37,16 @@ impl Interpreted {
         for (page, at) in memory.iter().zip(WRITABLE) {
             self.machine.write(at, page);
         }
-        self.machine.write(case.rip, &case.code[..case.code.len().min((CODE + 0x2000 - case.rip) as usize)]);
+        // Code that stays the same keeps its translation.
+        let code = &case.code[..case.code.len().min((CODE + 0x2000 - case.rip) as usize)];
+        if self.machine.read(case.rip, code.len()) != code {
+            self.machine.write(case.rip, code);
+        }
+
         let mut state = state(case, traps);
+        if self.machine.cpu.model() == Model::V3 {
+            state = State { cr4: state.cr4 | 1 << 18, xcr0: 7, ymm_high: case.ymm_high, ..state };
+        }
         loop {
             self.machine.cpu.set_state(&state).unwrap();
             if is_warm {
@@ -47,6 +56,7 @@ impl Interpreted {
             let frame = self.machine.run_to_handler(KERNEL)?;
             let after = self.machine.cpu.state();
             (state.general, state.fx) = (after.general, after.fx);
+            state.ymm_high = after.ymm_high;
             (state.rip, state.rflags, state.general[4]) = (frame.rip, frame.rflags, frame.rsp);
             let vector = frame.vector;
             if case.repeats && vector == 1 && state.rip == case.rip {
@@ -62,6 +72,7 @@ impl Interpreted {
                 error_code: frame.error_code.unwrap_or(0),
                 cr2: after.cr2,
                 fx: state.fx,
+                ymm_high: state.ymm_high,
                 memory: WRITABLE.map(|at| self.machine.read(at, 4096).try_into().unwrap()),
             });
         }
@@ -84,4 +95,11 @@ fn state(case: &Case, traps: bool) -> State {
         ..State::default()
     };
     in_ring_3(with_tables(state, KERNEL))
+}
+
+/// Returns the arithmetic flags that are unspecified when an instruction faults on the current engine: translated code does not
+/// keep flags that the instruction would overwrite.
+pub(crate) fn dead_flags(instruction: &iced_x86::Instruction) -> u64 {
+    let overwritten = instruction.rflags_modified() & !instruction.rflags_read();
+    if Engine::current().tuning.is_some() { crate::host::to_rflags(overwritten) } else { 0 }
 }

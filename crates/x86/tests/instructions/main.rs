@@ -15,12 +15,15 @@ mod memory;
 mod registers;
 mod runs;
 mod segments;
+mod sequences;
+mod v3;
 mod vectors;
 mod watch;
 
 use std::collections::BTreeSet;
 
 use iced_x86::{Code, Instruction};
+use machine::Engine;
 
 /// Unsupported instructions. Each stops the machine with a reason, which is tested elsewhere.
 const UNSUPPORTED: [Code; 1] = [Code::Sysretd];
@@ -32,14 +35,25 @@ fn run_scenarios() {
 }
 
 #[test]
+fn scenarios_pass_with_the_translator() {
+    Engine::EAGER.run(run_scenarios);
+}
+
+#[test]
 fn every_handler_is_covered() {
+    let Some(v3) = Engine::INTERPRETER.with_v3() else { return };
     let reached = x86::reach::reached_by(|| {
         // Use a fixed seed, since a random one would occasionally miss a rare handler.
         let rng = &mut fastrand::Rng::with_seed(1);
         run_scenarios();
         host::compare(rng, 200_000, 0);
-        vectors::compare(rng, 100_000);
+        vectors::compare(rng, 100_000, vectors::is_of_v2);
         runs::compare_all(rng);
+        v3.run(|| {
+            v3::run_scenarios();
+            host::compare_kind(rng, 2_000, 0, generate::is_integer_of_v3);
+            vectors::compare(rng, 20_000, vectors::is_of_v3);
+        });
     });
     let missed = reached.missed();
     assert!(missed.is_empty(), "no test runs these {} handlers:\n{}", missed.len(), missed.join("\n"));

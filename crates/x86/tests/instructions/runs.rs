@@ -185,7 +185,7 @@ fn with_code(code: &[u8], mut general: [u64; 16], rng: &mut Rng) -> Case {
     let mut whole = [0xCC; CODE_BYTES];
     whole[..code.len()].copy_from_slice(code);
     let rflags = rng.u64(..) & 0x8D5 | 0x202;
-    Case { general, rip, rflags, code: whole, repeats: false, traps: false, fx: initial_fx() }
+    Case { general, rip, rflags, code: whole, repeats: false, traps: false, fx: initial_fx(), ymm_high: [0; 256] }
 }
 
 /// Compares the cases, and returns how many completed without a fault.

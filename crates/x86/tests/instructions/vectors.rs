@@ -9,19 +9,25 @@ use iced_x86::{Code, CpuidFeature, Instruction, Mnemonic, OpKind};
 use crate::amd;
 use crate::generate::Generator;
 use crate::host::{count, seed};
-use crate::interpreted::Interpreted;
+use crate::interpreted::{Interpreted, dead_flags};
+use crate::machine::Engine;
 use crate::machine::native::{BATCH, Case, Native, Outcome, Page};
 
 /// The end of the lower half of the address space.
 const CANONICAL_END: u64 = 1 << 47;
 
-fn is_wanted(instruction: &Instruction) -> bool {
+pub(crate) fn is_of_v2(instruction: &Instruction) -> bool {
     use CpuidFeature::{FPU, FPU287, FPU387, FXSR, MMX, SSE, SSE2, SSE3, SSE4_1, SSE4_2, SSSE3};
     let features = [FPU, FPU287, FPU387, FXSR, MMX, SSE, SSE2, SSE3, SSE4_1, SSE4_2, SSSE3];
     let others =
         instruction.cpuid_features().iter().any(|feature| !features.contains(feature) && *feature != CpuidFeature::X64);
     let is_ours = instruction.cpuid_features().iter().any(|feature| features.contains(feature));
     is_ours && !others && !instruction.is_invalid()
+}
+
+pub(crate) fn is_of_v3(instruction: &Instruction) -> bool {
+    use CpuidFeature::{AES, AVX, AVX2, F16C, FMA, PCLMULQDQ};
+    instruction.cpuid_features().iter().all(|feature| [AES, AVX, AVX2, F16C, FMA, PCLMULQDQ].contains(feature))
 }
 
 /// Returns eight random bytes, biased towards special floating-point values.
@@ -75,7 +81,7 @@ fn extended(rng: &mut Rng) -> [u8; 10] {
     bytes
 }
 
-fn page(rng: &mut Rng) -> Page {
+pub(crate) fn page(rng: &mut Rng) -> Page {
     let mut page = [0; 4096];
     for chunk in page.chunks_mut(8) {
         chunk.copy_from_slice(&numbers(rng).to_le_bytes());
@@ -109,12 +115,45 @@ fn registers(rng: &mut Rng) -> [u8; 512] {
     fx
 }
 
-#[test]
-fn simd_and_x87_match_the_host_cpu() {
-    compare(&mut Rng::with_seed(seed()), count(200_000, 1_000_000));
+/// Returns a case with random vector and x87 registers.
+pub(crate) fn with_vectors(rng: &mut Rng, instruction: &Instruction, mut case: Case) -> Case {
+    case.fx = registers(rng);
+    if Engine::current().model == x86::cpuid::Model::V3 {
+        for half in case.ymm_high.chunks_mut(8) {
+            half.copy_from_slice(&numbers(rng).to_le_bytes());
+        }
+    }
+
+    // Most indexes of a gather must be small to hit memory.
+    if instruction.is_vsib() && rng.u8(..8) != 0 {
+        let at = 16 * instruction.memory_index().number();
+        let size = if instruction.is_vsib64() { 8 } else { 4 };
+        for index in case.fx[160 + at..][..16].chunks_mut(size).chain(case.ymm_high[at..][..16].chunks_mut(size)) {
+            index.copy_from_slice(&rng.i64(-20..20).to_le_bytes()[..size]);
+        }
+    }
+    case
 }
 
-pub(crate) fn compare(rng: &mut Rng, cases: u64) {
+#[test]
+fn simd_and_x87_match_the_host_cpu() {
+    compare(&mut Rng::with_seed(seed()), count(200_000, 1_000_000), is_of_v2);
+}
+
+#[test]
+fn translated_simd_matches_the_host_cpu() {
+    Engine::EAGER.run(|| compare(&mut Rng::with_seed(seed()), count(50_000, 1_000_000), is_of_v2));
+}
+
+#[test]
+fn avx_matches_the_host_cpu() {
+    let rng = &mut Rng::with_seed(seed());
+    for engine in [Engine::INTERPRETER, Engine::EAGER].into_iter().filter_map(Engine::with_v3) {
+        engine.run(|| compare(rng, count(50_000, 1_000_000), is_of_v3));
+    }
+}
+
+pub(crate) fn compare(rng: &mut Rng, cases: u64, is_wanted: fn(&Instruction) -> bool) {
     let generator = Generator::new(is_wanted);
     let readable = page(rng);
     let (mut native, mut interpreted) = (Native::new(&readable), Interpreted::new(&readable));
@@ -125,13 +164,14 @@ pub(crate) fn compare(rng: &mut Rng, cases: u64) {
         let batch: Vec<_> = (0..BATCH)
             .map(|_| {
                 let (instruction, case) = generator.next(rng, is_wanted);
-                (instruction, Case { fx: registers(rng), ..case })
+                (instruction, with_vectors(rng, &instruction, case))
             })
             .collect();
         let plain: Vec<Case> = batch.iter().map(|(_, case)| case.clone()).collect();
         for ((instruction, case), expected) in batch.iter().zip(native.run(&memory, &plain)) {
             *compared.get_mut(&(instruction.code() as u32)).expect("the generator lists this code") += 1;
-            let difference = match interpreted.run(&memory, case, case.traps || rng.bool(), rng.bool()) {
+            let traps = case.traps || Engine::current().tuning.is_none() && rng.bool();
+            let difference = match interpreted.run(&memory, case, traps, rng.bool()) {
                 Ok(found) => difference(instruction, case, expected, &found),
                 Err(exit) => Some(exit),
             };
@@ -160,11 +200,17 @@ fn difference(instruction: &Instruction, case: &Case, expected: &Outcome, found:
         format!("FCW {:x} FSW {:x} FTW {:x} MXCSR {:x}", word(0), word(2), fx[4], word(24))
     };
     let heads = || format!("before {}, found {}, expected {}", head(&case.fx), head(&found.fx), head(&expected.fx));
-    if matches!(instruction.mnemonic(), Mnemonic::Maskmovdqu | Mnemonic::Maskmovq) && expected.vector != 1 {
+    if matches!(instruction.mnemonic(), Mnemonic::Maskmovdqu | Mnemonic::Vmaskmovdqu | Mnemonic::Maskmovq)
+        && expected.vector != 1
+    {
         // A masked store may also fault on bytes that it does not write, in any order, so accept any of the possible
         // exceptions.
         return (!matches!(found.vector, 1 | 13 | 14 | 16))
             .then(|| format!("vector is {}, not {}", found.vector, expected.vector));
+    }
+    if instruction.is_vsib() && expected.vector == 1 && expected.rip == case.rip {
+        // With TF, a gather that has loaded some elements traps instead of faulting.
+        return (found.vector == 1).then(|| "the gather has not faulted".to_owned());
     }
     // A large operand may begin in the last canonical page, which is not mapped. The order of its two faults is not specified.
     let size = instruction.memory_size().size() as u64;
@@ -190,8 +236,16 @@ fn difference(instruction: &Instruction, case: &Case, expected: &Outcome, found:
     if expected.general != found.general {
         return Some(format!("{:x?}, not {:x?}, before {:x?}", found.general, expected.general, case.general));
     }
-    if (expected.rflags ^ found.rflags) & 0x8D5 != 0 {
+    let flags = 0x8D5 & if expected.vector == 1 { !0 } else { !dead_flags(instruction) };
+    if (expected.rflags ^ found.rflags) & flags != 0 {
         return Some(format!("RFLAGS are {:#x}, not {:#x}, before {:#x}", found.rflags, expected.rflags, case.rflags));
+    }
+    if instruction.is_vsib() && expected.vector != 1 {
+        // A gather that faults may already have loaded any other elements.
+        return None;
+    }
+    if expected.ymm_high != found.ymm_high {
+        return Some(format!("upper halves are {:02x?}, not {:02x?}", found.ymm_high, expected.ymm_high));
     }
     // Ignore the x87 last instruction pointers and opcode. A faulting MMX instruction may or may not have entered MMX mode.
     let is_mmx_fault = expected.vector != 1
@@ -206,8 +260,14 @@ fn difference(instruction: &Instruction, case: &Case, expected: &Outcome, found:
             // Ignore the precision flag on overflow and underflow (see `Fx::collect_exceptions`).
             found[24] = found[24] & !0x20 | expected.fx[24] & 0x20;
         }
-        if expected.vector == 19 && matches!(instruction.mnemonic(), Mnemonic::Dpps | Mnemonic::Dppd) {
+        if expected.vector == 19
+            && matches!(instruction.mnemonic(), Mnemonic::Dpps | Mnemonic::Dppd | Mnemonic::Vdpps | Mnemonic::Vdppd)
+        {
             // Hardware skips the additions after an exception in the multiplications, so the flags can differ.
+            found[24] = expected.fx[24];
+        }
+        if expected.vector != 1 && instruction.mnemonic() == Mnemonic::Vcvtps2ph {
+            // A store that faults may or may not have raised the flags of its conversion.
             found[24] = expected.fx[24];
         }
         let [expected, found, before] = [&expected.fx, &found, &case.fx].map(|fx| &fx[range.clone()]);

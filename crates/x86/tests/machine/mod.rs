@@ -6,7 +6,7 @@
 pub(crate) mod native;
 pub(crate) mod tables;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::fs::File;
 use std::num::NonZeroU32;
 use std::os::fd::FromRawFd;
@@ -15,11 +15,52 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use x86::board::{Board, TscRate};
-use x86::{Cpu, Memory, Ram, SharedCode, State};
+use x86::cpuid::Model;
+use x86::{Cpu, Memory, Ram, State, Tuning};
 
 thread_local! {
     /// All programs loaded on this thread, for the coverage check.
     pub(crate) static PROGRAMS: RefCell<Vec<Vec<u8>>> = const { RefCell::new(Vec::new()) };
+    static ENGINE: Cell<Engine> = const { Cell::new(Engine::INTERPRETER) };
+}
+
+/// The kind of CPU that new machines get.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Engine {
+    pub(crate) model: Model,
+    pub(crate) tuning: Option<Tuning>,
+}
+
+impl Engine {
+    pub(crate) const INTERPRETER: Self = Self { model: Model::V2, tuning: None };
+    /// Translates each block before it first runs, as a unit of its own.
+    pub(crate) const EAGER: Self = Self::translator(0);
+
+    pub(crate) const fn translator(threshold: u32) -> Self {
+        Self { model: Model::V2, tuning: Some(Tuning { threshold, drop_period: None }) }
+    }
+
+    pub(crate) fn current() -> Self {
+        ENGINE.get()
+    }
+
+    /// Returns the same engine for x86-64-v3, or reports that the host cannot run it.
+    pub(crate) fn with_v3(self) -> Option<Self> {
+        if !Model::V3.runs_on_host() {
+            println!("SKIPPED: this host's CPU is not x86-64-v3");
+            return None;
+        }
+        Some(Self { model: Model::V3, ..self })
+    }
+
+    /// Calls `tests` with this engine for the machines of this thread.
+    pub(crate) fn run<T>(self, tests: impl FnOnce() -> T) -> T {
+        x86::check_translations();
+        let before = ENGINE.replace(self);
+        let result = tests();
+        ENGINE.set(before);
+        result
+    }
 }
 
 /// Assembles a program to bytes. It must be position-independent, and may use local labels from `2:` up.
@@ -45,6 +86,8 @@ pub(crate) const SIZE: u64 = 4 << 20;
 
 pub(crate) struct Machine {
     pub(crate) cpu: Box<Cpu>,
+    /// The CPUs after the first.
+    pub(crate) others: Vec<Cpu>,
     pub(crate) memory: Arc<Memory>,
     pub(crate) board: Arc<Board>,
     // Declared after the CPU, so that it is dropped later.
@@ -58,21 +101,40 @@ struct Page([u8; 4096]);
 impl Machine {
     /// Creates a machine in ring 0 with `code` at [`CODE`].
     pub(crate) fn new(code: &[u8]) -> Self {
+        Self::with_cpus(code, 1)
+    }
+
+    /// Like [`Self::new`]. Each CPU starts with its index in RBX, and a stack of its own.
+    pub(crate) fn with_cpus(code: &[u8], count: u8) -> Self {
         PROGRAMS.with_borrow_mut(|programs| programs.push(code.to_vec()));
         let mut ram = vec![Page([0; 4096]); (SIZE >> 12) as usize];
         let host = ram.as_mut_ptr() as usize;
-        let board = Board::new(1, TscRate::new(NonZeroU32::new(1_000_000).unwrap()));
-        let socket = board.socket(0).unwrap();
-        // SAFETY: the pages outlive the CPU and are used only as guest memory.
+        let board = Board::new(count, TscRate::new(NonZeroU32::new(1_000_000).unwrap()));
+        let sockets: Vec<_> = (0..count.into()).map(|index| board.socket(index).unwrap()).collect();
+        // SAFETY: the pages outlive the CPUs and are used only as guest memory.
         let regions = unsafe { Ram::new([(0, SIZE, host)]) };
-        let memory = Memory::new(regions, vec![Arc::clone(socket.attention())]);
-        let cpu = Cpu::new(socket, 0, Arc::clone(&memory), 1_000_000);
-        let mut machine = Self { cpu, memory, board, ram };
+        let memory = Memory::new(regions, sockets.iter().map(|socket| Arc::clone(socket.attention())).collect());
+
+        let engine = Engine::current();
+        let mut cpus = sockets.into_iter().enumerate().map(|(index, socket)| {
+            let mut cpu = Cpu::new(socket, index, Arc::clone(&memory), 1_000_000);
+            cpu.set_cpuid(engine.model.leaves().to_vec());
+            if let Some(tuning) = engine.tuning {
+                cpu.enable_translator(tuning).unwrap();
+            }
+
+            let mut state = State { rip: CODE, cr3: 0x1000, ..State::default() };
+            state.general[3] = index as u64;
+            state.general[4] = STACK - 0x2000 * index as u64;
+            cpu.set_state(&state).unwrap();
+            cpu
+        });
+        let cpu = cpus.next().unwrap();
+        let others = cpus.map(|cpu| *cpu).collect();
+
+        let mut machine = Self { cpu, others, memory, board, ram };
         machine.map_all(7);
         machine.write(CODE, code);
-        let mut state = State { rip: CODE, cr3: 0x1000, ..State::default() };
-        state.general[4] = STACK;
-        machine.cpu.set_state(&state).unwrap();
         machine
     }
 
@@ -140,8 +202,8 @@ pub(crate) fn memfd(length: usize) -> File {
     file
 }
 
-/// Maps a file that `decode_shared` has written, and that the test no longer changes.
-pub(crate) fn map_shared(code: &File) -> Option<SharedCode> {
+/// Makes a CPU use a file that `write_shared_code` has written, and that the test no longer changes.
+pub(crate) fn use_shared(cpu: &mut Cpu, code: &File) -> bool {
     // SAFETY: as required above.
-    unsafe { SharedCode::map(code) }.unwrap()
+    unsafe { cpu.use_shared_code(code) }.unwrap()
 }

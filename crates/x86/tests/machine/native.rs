@@ -21,7 +21,7 @@ pub(crate) const FS: u64 = DATA + 0x800;
 pub(crate) const GS: u64 = DATA + 0x4123;
 
 /// Maximum size of a test case's code in bytes, enough for a few instructions.
-pub(crate) const CODE_BYTES: usize = 96;
+pub(crate) const CODE_BYTES: usize = 256;
 
 pub(crate) type Page = [u8; 4096];
 
@@ -40,6 +40,8 @@ pub(crate) struct Case {
     /// instruction. TF is slow under hypervisors.
     pub(crate) traps: bool,
     pub(crate) fx: [u8; 512],
+    /// The upper halves of the YMM registers, if the host has them.
+    pub(crate) ymm_high: [u8; 256],
 }
 
 /// State after a case has run.
@@ -53,6 +55,8 @@ pub(crate) struct Outcome {
     pub(crate) error_code: u64,
     pub(crate) cr2: u64,
     pub(crate) fx: [u8; 512],
+    /// The upper halves of the YMM registers, if the host has them.
+    pub(crate) ymm_high: [u8; 256],
     pub(crate) memory: [Page; 3],
 }
 
@@ -234,6 +238,10 @@ extern "C" fn handle(_signal: libc::c_int, _info: *mut libc::siginfo_t, context:
     let registers = &mut context.gregs;
     // SAFETY: the kernel has put the floating-point registers there, in FXSAVE's format, as processes have them on every x86-64.
     let fx = unsafe { &mut *context.fpregs.cast::<[u8; 512]>() };
+    // This magic number means that the rest of an XSAVE area follows.
+    let has_avx = fx[464..468] == 0x4650_5853u32.to_le_bytes() && fx[472] & 4 != 0;
+    // SAFETY: with AVX, the area has the header and the upper halves after the part of FXSAVE.
+    let extended = has_avx.then(|| unsafe { &mut *context.fpregs.wrapping_add(1).cast::<[u8; 320]>() });
     if let Some(case) = shared.cases.get(shared.current) {
         let is_trap = registers[libc::REG_TRAPNO as usize] == 1;
         if case.repeats && is_trap && registers[RIP] as u64 == case.rip {
@@ -250,6 +258,10 @@ extern "C" fn handle(_signal: libc::c_int, _info: *mut libc::siginfo_t, context:
         outcome.error_code = registers[libc::REG_ERR as usize] as u64;
         outcome.cr2 = registers[libc::REG_CR2 as usize] as u64;
         outcome.fx = *fx;
+        outcome.ymm_high = [0; 256];
+        if let Some(extended) = extended.as_ref().filter(|extended| extended[0] & 4 != 0) {
+            outcome.ymm_high.copy_from_slice(&extended[64..]);
+        }
         for (page, at) in outcome.memory.iter_mut().zip(WRITABLE) {
             // SAFETY: `serve` has mapped the data page at `at`.
             unsafe { ptr::copy_nonoverlapping(at as *const Page, page, 1) };
@@ -279,7 +291,10 @@ extern "C" fn handle(_signal: libc::c_int, _info: *mut libc::siginfo_t, context:
     registers[FLAGS] = (case.rflags | if case.traps { TRAP } else { 0 }) as i64;
     // Copy only the registers: the end of the FXSAVE area holds the kernel's own data.
     fx[..416].copy_from_slice(&case.fx[..416]);
-    if fx[464..468] == 0x4650_5853u32.to_le_bytes() {
+    if let Some(extended) = extended {
+        extended[0] |= 7;
+        extended[64..].copy_from_slice(&case.ymm_high);
+    } else if fx[464..468] == 0x4650_5853u32.to_le_bytes() {
         // SAFETY: this magic number means that the XSAVE header follows.
         let used = unsafe { fx.as_mut_ptr().add(512) };
         // SAFETY: the header's first byte holds the x87 and SSE bits.

@@ -2,6 +2,7 @@
 
 mod chips;
 mod registers;
+mod translator;
 
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use types::RegionKind;
 use x86::board::{Board, CpuSocket, Tsc, TscRate};
 use x86::{BadState, Cpu, Memory};
 
+pub use self::translator::Translator;
 use super::profile::profile;
 use super::{Exit, GuestCpu, NoExit};
 use crate::sys::kick::Flag;
@@ -31,7 +33,7 @@ pub enum RefusedState {
     Cpu(#[from] BadState),
     #[error("the software CPU does not support this extended state (XSTATE_BV {components:#x})")]
     ExtendedState { components: u64 },
-    #[error("the software CPU has no extended control registers (XCR{number} is {value:#x})")]
+    #[error("the software CPU has no extended control register XCR{number} (its value is {value:#x})")]
     ExtendedControl { number: u32, value: u64 },
     #[error("the software CPU does not support a local APIC at {base:#x}")]
     ApicBase { base: u64 },
@@ -39,9 +41,10 @@ pub enum RefusedState {
     TscRate { has_khz: u32, asked_khz: u32 },
 }
 
-/// Returns the CPU that guests of the software backend see, which is the same on every host.
-pub(super) fn guest_cpu() -> GuestCpu {
-    let entries: Vec<_> = x86::cpuid::LEAVES
+/// Returns a model of the software CPU as its guests see it, which is the same on every host.
+pub(super) fn guest_cpu(model: x86::cpuid::Model) -> GuestCpu {
+    let entries: Vec<_> = model
+        .leaves()
         .iter()
         .map(|([function, index], [eax, ebx, ecx, edx])| kvm_cpuid_entry2 {
             function: *function,
@@ -64,14 +67,15 @@ pub(crate) struct SoftVm {
     board: Arc<Board>,
     memory: Arc<Memory>,
     host_khz: u32,
+    translator: Translator,
 }
 
 impl SoftVm {
-    pub(super) fn new(host_khz: u32, slots: &[(RegionKind, Slot)], vcpus: u8) -> Self {
+    pub(super) fn new(host_khz: u32, translator: Translator, slots: &[(RegionKind, Slot)], vcpus: u8) -> Self {
         expect_faults();
         let board = Board::new(vcpus, TscRate::new(GUEST_TSC_KHZ));
         let attentions = (0..usize::from(vcpus)).map(|index| Arc::clone(socket(&board, index).attention())).collect();
-        Self { memory: Memory::new(ram_of(slots), attentions), board, host_khz }
+        Self { memory: Memory::new(ram_of(slots), attentions), board, host_khz, translator }
     }
 
     pub(super) fn create_vcpu(&self, index: u8, cpuid: &CpuId) -> SoftVcpu {
@@ -79,6 +83,11 @@ impl SoftVm {
         let mut cpu = Cpu::new(socket(&self.board, index), index, Arc::clone(&self.memory), self.host_khz);
         let answer = |entry: &kvm_cpuid_entry2| ([entry.function, entry.index], [entry.eax, entry.ebx, entry.ecx, entry.edx]);
         cpu.set_cpuid(cpuid.as_slice().iter().map(answer).collect());
+
+        if let Some(tuning) = self.translator.tuning() {
+            // The CPU interprets if this fails. The node has tried the same at its start, and has reported a host's policy.
+            let _ = cpu.enable_translator(tuning);
+        }
         SoftVcpu { cpu }
     }
 
@@ -146,12 +155,9 @@ impl SoftVcpu {
         self.cpu.rehearse_start();
     }
 
-    pub(crate) fn use_shared_code(&mut self, code: x86::SharedCode) {
-        self.cpu.use_shared_code(code);
-    }
-
-    pub(crate) fn log_blocks(&mut self, log: Arc<x86::BlockLog>) {
-        self.cpu.log_blocks(log);
+    /// The CPU itself, for sharing its code with others.
+    pub(crate) fn cpu(&mut self) -> &mut Cpu {
+        &mut self.cpu
     }
 
     pub(super) fn flag(&self) -> Flag {

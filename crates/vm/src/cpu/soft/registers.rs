@@ -6,6 +6,7 @@ use kvm_bindings::{
     kvm_vcpu_events, kvm_xcrs, kvm_xsave,
 };
 use x86::board::{LapicState, Signal};
+use x86::cpuid::Model;
 use x86::{Activity, Pending, Segment, State, Table};
 
 use super::{RefusedState, SoftVcpu};
@@ -15,9 +16,12 @@ const EXCEPTIONS: u8 = 32;
 const NMI: u8 = 2;
 /// The part of XSAVE's area that FXSAVE writes; XSTATE_BV follows it.
 const FX_SIZE: usize = 512;
-/// Bits of XSTATE_BV: x87 and SSE.
+/// Location of the upper halves of the YMM registers in XSAVE's area.
+const YMM_HIGH: std::ops::Range<usize> = 576..832;
+/// Bits of XSTATE_BV and XCR0: x87, SSE and AVX.
 const X87: u64 = 1;
 const SSE: u64 = 2;
+const AVX: u64 = 4;
 
 impl SoftVcpu {
     pub(crate) fn regs(&self) -> kvm_regs {
@@ -71,37 +75,22 @@ impl SoftVcpu {
     }
 
     pub(crate) fn xsave(&self) -> kvm_xsave {
-        let mut xsave = kvm_xsave::default();
-        let header = (X87 | SSE).to_le_bytes();
-        let fx = self.cpu.state().fx;
-        let bytes = fx.iter().chain(&header).copied();
-        for (word, bytes) in xsave.region.iter_mut().zip(bytes.collect::<Vec<_>>().as_chunks::<4>().0) {
-            *word = u32::from_le_bytes(*bytes);
-        }
-        xsave
+        xsave_of_state(&self.cpu.state(), self.cpu.model())
     }
 
     pub(crate) fn set_xsave(&mut self, xsave: &kvm_xsave) -> Result<(), RefusedState> {
-        let bytes: Vec<u8> = xsave.region.iter().flat_map(|word| word.to_le_bytes()).collect();
-        let components = u64::from(xsave.region[FX_SIZE / 4]) | u64::from(xsave.region[FX_SIZE / 4 + 1]) << 32;
-        if components & !(X87 | SSE) != 0 {
-            return Err(RefusedState::ExtendedState { components });
-        }
-        let reset = State::default().fx;
-        // Byte ranges of the XSAVE area and the component that owns each; unused components are absent from the area. MXCSR
-        // (24..32) belongs to SSE, although it lies between x87 fields.
-        let parts = [(0..24, X87), (24..32, SSE), (32..160, X87), (160..416, SSE)];
-        let mut fx = reset;
-        for (part, _) in parts.into_iter().filter(|(_, component)| components & component != 0) {
-            fx[part.clone()].copy_from_slice(&bytes[part]);
-        }
-        self.change(|state| state.fx = fx)
+        let mut state = self.cpu.state();
+        load_xsave(&mut state, xsave, self.cpu.model())?;
+        Ok(self.cpu.set_state(&state)?)
     }
 
-    pub(crate) fn set_xcrs(&self, xcrs: &kvm_xcrs) -> Result<(), RefusedState> {
-        // Accept XCR0 = 1 (x87 state only), which is equivalent to a CPU without extended control registers.
-        let taken = xcrs.xcrs.iter().take(xcrs.nr_xcrs as usize).find(|xcr| (xcr.xcr, xcr.value) != (0, 1));
-        taken.map_or(Ok(()), |xcr| Err(RefusedState::ExtendedControl { number: xcr.xcr, value: xcr.value }))
+    pub(crate) fn xcrs(&self) -> kvm_xcrs {
+        xcrs_of_state(&self.cpu.state(), self.cpu.model())
+    }
+
+    pub(crate) fn set_xcrs(&mut self, xcrs: &kvm_xcrs) -> Result<(), RefusedState> {
+        let xcr0 = xcr0_of_xcrs(xcrs)?;
+        self.change(|state| state.xcr0 = xcr0)
     }
 
     pub(crate) fn debug_regs(&self) -> kvm_debugregs {
@@ -202,6 +191,77 @@ impl SoftVcpu {
     }
 }
 
+/// Returns the XSAVE components that a model has.
+fn components_of(model: Model) -> u64 {
+    match model {
+        Model::V2 => X87 | SSE,
+        Model::V3 => X87 | SSE | AVX,
+    }
+}
+
+fn xsave_of_state(state: &State, model: Model) -> kvm_xsave {
+    let components = components_of(model);
+    let mut bytes = [0; YMM_HIGH.end];
+    bytes[..FX_SIZE].copy_from_slice(&state.fx);
+    bytes[FX_SIZE..FX_SIZE + 8].copy_from_slice(&components.to_le_bytes());
+    if components & AVX != 0 {
+        bytes[YMM_HIGH].copy_from_slice(&state.ymm_high);
+    }
+
+    let mut xsave = kvm_xsave::default();
+    for (word, bytes) in xsave.region.iter_mut().zip(bytes.as_chunks::<4>().0) {
+        *word = u32::from_le_bytes(*bytes);
+    }
+    xsave
+}
+
+/// Loads an XSAVE area into a state. The components that XSTATE_BV omits get their initial values.
+fn load_xsave(state: &mut State, xsave: &kvm_xsave, model: Model) -> Result<(), RefusedState> {
+    let components = u64::from(xsave.region[FX_SIZE / 4]) | u64::from(xsave.region[FX_SIZE / 4 + 1]) << 32;
+    if components & !components_of(model) != 0 {
+        return Err(RefusedState::ExtendedState { components });
+    }
+
+    let bytes: Vec<u8> = xsave.region.iter().flat_map(|word| word.to_le_bytes()).collect();
+    let initial = State::default();
+    state.fx = initial.fx;
+    state.ymm_high = initial.ymm_high;
+
+    // Byte ranges of the area and the components that own each. MXCSR (24..32) lies between x87 fields, but belongs to SSE and
+    // AVX.
+    for (part, owners) in [(0..24, X87), (24..32, SSE | AVX), (32..160, X87), (160..416, SSE)] {
+        if components & owners != 0 {
+            state.fx[part.clone()].copy_from_slice(&bytes[part]);
+        }
+    }
+    if components & AVX != 0 {
+        state.ymm_high.copy_from_slice(&bytes[YMM_HIGH]);
+    }
+    Ok(())
+}
+
+fn xcrs_of_state(state: &State, model: Model) -> kvm_xcrs {
+    let mut xcrs = kvm_xcrs::default();
+    // Images of x86-64-v2 list no register, since that model has no XSAVE.
+    if model != Model::V2 {
+        xcrs.nr_xcrs = 1;
+        xcrs.xcrs[0].value = state.xcr0;
+    }
+    xcrs
+}
+
+/// Returns XCR0. Without an entry, it enables only x87 state, which is equivalent to a CPU without XSAVE.
+fn xcr0_of_xcrs(xcrs: &kvm_xcrs) -> Result<u64, RefusedState> {
+    let mut xcr0 = X87;
+    for xcr in xcrs.xcrs.iter().take(xcrs.nr_xcrs as usize) {
+        if xcr.xcr != 0 {
+            return Err(RefusedState::ExtendedControl { number: xcr.xcr, value: xcr.value });
+        }
+        xcr0 = xcr.value;
+    }
+    Ok(xcr0)
+}
+
 fn kvm_of_segment(segment: Segment) -> kvm_segment {
     let [low, high] = segment.attributes.to_le_bytes();
     let bit = |byte: u8, at: u8| byte >> at & 1;
@@ -248,5 +308,66 @@ mod tests {
             let segment = Segment { selector: 0x33, base: 0x1234_5678_9ABC, limit: 0xFFFF_FFFF, attributes };
             assert_eq!(segment_of_kvm(kvm_of_segment(segment)), segment, "{attributes:#x}");
         }
+    }
+
+    /// Returns a state in which MXCSR, XMM0 and the upper halves of YMM0 and YMM15 are in use.
+    fn state_with_vectors() -> State {
+        let mut state = State { xcr0: X87 | SSE | AVX, ..State::default() };
+        state.fx[24] |= 1;
+        state.fx[160] = 0xAA;
+        state.ymm_high[0] = 0xBB;
+        state.ymm_high[255] = 0xCC;
+        state
+    }
+
+    #[test]
+    fn avx_state_round_trips() {
+        let saved = state_with_vectors();
+        let xsave = xsave_of_state(&saved, Model::V3);
+        assert_eq!([xsave.region[128], xsave.region[144], xsave.region[207]], [7, 0xBB, 0xCC00_0000]);
+
+        let mut restored = State::default();
+        load_xsave(&mut restored, &xsave, Model::V3).unwrap();
+        assert_eq!(restored.fx[..416], saved.fx[..416]);
+        assert_eq!(restored.ymm_high, saved.ymm_high);
+        assert_eq!(xcr0_of_xcrs(&xcrs_of_state(&saved, Model::V3)), Ok(7));
+    }
+
+    #[test]
+    fn v2_neither_saves_nor_restores_avx_state() {
+        let state = state_with_vectors();
+        let xsave = xsave_of_state(&state, Model::V2);
+        assert_eq!(xsave.region[128], 3);
+        assert!(xsave.region[129..].iter().all(|word| *word == 0));
+        assert_eq!(xcrs_of_state(&state, Model::V2).nr_xcrs, 0);
+
+        let refused = load_xsave(&mut State::default(), &xsave_of_state(&state, Model::V3), Model::V2);
+        assert_eq!(refused, Err(RefusedState::ExtendedState { components: 7 }));
+    }
+
+    /// KVM omits the components that have their initial values.
+    #[test]
+    fn omitted_components_are_reset() {
+        let saved = state_with_vectors();
+        let mut xsave = xsave_of_state(&saved, Model::V3);
+        let mut state = state_with_vectors();
+
+        xsave.region[128] = 4;
+        load_xsave(&mut state, &xsave, Model::V3).unwrap();
+        assert_eq!([state.fx[24], state.fx[160], state.ymm_high[0]], [saved.fx[24], 0, 0xBB]);
+
+        xsave.region[128] = 3;
+        load_xsave(&mut state, &xsave, Model::V3).unwrap();
+        assert_eq!([state.fx[160], state.ymm_high[0]], [0xAA, 0]);
+    }
+
+    #[test]
+    fn only_xcr0_is_accepted() {
+        let mut xcrs = kvm_xcrs::default();
+        assert_eq!(xcr0_of_xcrs(&xcrs), Ok(1));
+
+        xcrs.nr_xcrs = 1;
+        xcrs.xcrs[0].xcr = 1;
+        assert_eq!(xcr0_of_xcrs(&xcrs), Err(RefusedState::ExtendedControl { number: 1, value: 0 }));
     }
 }

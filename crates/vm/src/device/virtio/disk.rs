@@ -14,7 +14,7 @@ use rustix::event::PollFlags;
 use types::PAGE_SIZE;
 use types::volume::{MOUNTS_MAX, SLOT_BYTES};
 use virtio_queue::{DescriptorChain, Queue, QueueOwnedT, QueueT};
-use vm_memory::{Bytes, GuestAddress};
+use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
 
 use super::buffers::Buffers;
 use super::mapped::{MappedPages, page_runs};
@@ -102,6 +102,15 @@ impl Completion {
     fn finish(self, status: Status, queue: &mut Queue, ram: &Ram) -> Result<(), BadQueue> {
         ram.write_obj(status as u8, self.status_at).map_err(virtio_queue::Error::GuestMemory)?;
         Ok(queue.add_used(ram, self.head, used_len(self.written + 1))?)
+    }
+}
+
+/// Reports the buffers of a read from the root disk to the software CPU, which may find code in them.
+fn note_read(ram: &Ram, buffers: &Buffers, mut disk_offset: u64) {
+    let Some(region) = ram.iter().next() else { return };
+    for (at, length) in buffers.ranges() {
+        region.bitmap().note_disk_read(at, length, disk_offset);
+        disk_offset += length;
     }
 }
 
@@ -230,6 +239,9 @@ impl<const VOLUMES: bool> Disk<VOLUMES> {
             _ => return completion.finish(Status::Unsupported, queue, ram),
         };
         let Some(mut rest) = request else { return completion.finish(Status::IoError, queue, ram) };
+        if rest.operation == Operation::Read && !VOLUMES {
+            note_read(ram, &data, rest.offset);
+        }
         match rest.operation {
             Operation::Read if self.mappable_runs(&data, rest).is_some() => rest.operation = Operation::ReadShared,
             // A commit writes at least one extent.

@@ -14,7 +14,7 @@ impl Cpu {
     #[inline(always)]
     fn may_continue(&mut self, count: u8) -> bool {
         self.budget -= i32::from(count);
-        self.budget >= 0 && self.attention.bits() & self.attention_mask == 0 && !self.depth.is_reached()
+        self.budget >= self.chain_floor && self.attention.bits() & self.attention_mask == 0 && !self.depth.is_reached()
     }
 
     /// Ends the block of `op` and continues `displacement` bytes after its instruction. `link` caches the target block, if it

@@ -15,6 +15,7 @@ pub(crate) mod segments;
 pub(crate) mod steps;
 pub(crate) mod strings;
 pub(crate) mod system;
+pub(crate) mod v3;
 pub(crate) mod vector;
 pub(crate) mod vector_moves;
 pub(crate) mod x87;

@@ -5,10 +5,9 @@ use iced_x86::{Code, Instruction, Mnemonic, OpKind, Register};
 use super::arithmetic::sign_extend;
 use super::steps::{Load, Store, Sum};
 use super::{MI, MR, RI, RM, RR, by_condition, by_kind, by_size, get, rare};
-use crate::cpu::decode::{
-    Decoded, Operands, bare, condition_of, has_narrow_address, is_conditional_move, place_of, segment_of,
-};
+use crate::cpu::decode::{Decoded, Operands, bare, condition_of, place_of, segment_of};
 use crate::cpu::{Cpu, Event, Exception};
+use crate::instructions::{has_narrow_address, is_conditional_move};
 use crate::sys::alu::Flags;
 use crate::sys::code::{At, Handler, Op};
 use crate::sys::regs::Reg;
@@ -305,6 +304,11 @@ pub(crate) fn decode(decoded: &mut Decoded, instruction: &Instruction) -> Option
         | Mnemonic::Prefetcht2
         | Mnemonic::Prefetchw
         | Mnemonic::Prefetch
+        | Mnemonic::Prefetchwt1
+        // Newer CPUs have given these meanings to NOPs.
+        | Mnemonic::Prefetchit0
+        | Mnemonic::Prefetchit1
+        | Mnemonic::Cldemote
         | Mnemonic::Reservednop
         | Mnemonic::Rdsspd
         | Mnemonic::Rdsspq => nothing(instruction),

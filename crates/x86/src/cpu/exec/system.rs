@@ -4,12 +4,12 @@ use iced_x86::{Instruction, Mnemonic, OpKind};
 
 use super::rare;
 use super::segments::with_selector;
-use crate::cpu::cpuid;
 use crate::cpu::decode::{Decoded, place_of};
 use crate::cpu::interrupts::stack_segment;
-use crate::cpu::system::{CS, SS, rflags};
+use crate::cpu::system::{CS, SS};
 use crate::cpu::watch::{WatchKind, cause};
 use crate::cpu::{Cpu, Event, Exception};
+use crate::instructions::rflags;
 use crate::state::{Segment, Table};
 use crate::sys::code::{At, Handler, Op};
 use crate::sys::regs::Reg;
@@ -127,7 +127,7 @@ rare! {
     }
     fn identify(cpu, _op) {
         let (leaf, subleaf) = (cpu.regs.get::<4>(Reg::RAX) as u32, cpu.regs.get::<4>(Reg::RCX) as u32);
-        let answer = cpuid::answer(&cpu.leaves, [leaf, subleaf], cpu.index as u32, cpu.socket.board().rate().khz());
+        let answer = cpu.cpuid(leaf, subleaf);
         for (reg, value) in [Reg::RAX, Reg::RBX, Reg::RCX, Reg::RDX].into_iter().zip(answer) {
             cpu.regs.set::<4>(reg, u64::from(value));
         }
@@ -230,6 +230,10 @@ block_ending! {
             // Raise #GP, unless the write is waiting for a page and will be retried.
             return if cpu.event == Event::None { cpu.raise_gp() } else { None };
         }
+        if cpu.clock_page.is_some() {
+            // The run loop must write the kvmclock page before the guest reads it.
+            cpu.budget = 0;
+        }
         Some(cpu.after(op))
     }
     fn write_control(cpu, op) {
@@ -269,10 +273,7 @@ block_ending! {
     }
     fn flush_page(cpu, op) {
         cpu.privileged()?;
-        let at = cpu.address(op);
-        cpu.tlb.flush_page(at);
-        cpu.jumps.invalidate_page(at);
-        cpu.paging_cache.flush();
+        cpu.flush_page(cpu.address(op));
         Some(cpu.after(op))
     }
     fn syscall(cpu, op) {

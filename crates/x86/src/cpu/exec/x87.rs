@@ -26,7 +26,7 @@ const SWITCHED: u64 = 1 << 3;
 
 impl Cpu {
     /// Raises #NM if CR0.EM or CR0.TS is set.
-    fn check_fpu(&mut self) -> Option<()> {
+    pub(crate) fn check_fpu(&mut self) -> Option<()> {
         if self.system.cr0 & (EMULATE | SWITCHED) == 0 {
             Some(())
         } else {
@@ -48,13 +48,14 @@ impl Cpu {
         self.check_pending()
     }
 
-    fn load_bytes(&mut self, at: u64, bytes: &mut [u8]) -> Option<()> {
+    pub(crate) fn load_bytes(&mut self, at: u64, bytes: &mut [u8]) -> Option<()> {
         let mut at = at;
         for chunk in bytes.chunks_mut(8) {
             let value = match chunk.len() {
                 8 => self.load::<8>(at)?,
                 4 => self.load::<4>(at)?,
                 2 => self.load::<2>(at)?,
+                1 => self.load::<1>(at)?,
                 // The last 6 bytes of the 16-bit FPU environment or state.
                 _ => self.load::<4>(at)? | self.load::<2>(at.wrapping_add(4))? << 32,
             };
@@ -64,7 +65,7 @@ impl Cpu {
         Some(())
     }
 
-    fn store_bytes(&mut self, op: At, at: u64, bytes: &[u8]) -> Option<()> {
+    pub(crate) fn store_bytes(&mut self, op: At, at: u64, bytes: &[u8]) -> Option<()> {
         if bytes.len() > 8 {
             self.check_writable(at, bytes.len() as u64)?;
         }
@@ -77,6 +78,7 @@ impl Cpu {
                 8 => self.store::<8>(op, at, value)?,
                 4 => self.store::<4>(op, at, value)?,
                 2 => self.store::<2>(op, at, value)?,
+                1 => self.store::<1>(op, at, value)?,
                 _ => {
                     self.store::<4>(op, at, value)?;
                     self.store::<2>(op, at.wrapping_add(4), value >> 32)?;
@@ -173,10 +175,10 @@ rare! {
 }
 
 /// Bytes of the FXSAVE area that are used. The rest is left to software.
-const USED: usize = 416;
+pub(crate) const USED: usize = 416;
 
 /// Truncates the FPU instruction and data pointers to 32 bits.
-fn shorten(image: &mut [u8; 512]) {
+pub(crate) fn shorten(image: &mut [u8; 512]) {
     image[12..16].fill(0);
     image[20..24].fill(0);
 }
