@@ -407,6 +407,38 @@ fn atomic_instructions_lose_no_update_on_four_cpus() {
 }
 
 #[test]
+fn atomic_instructions_across_pages_lose_no_update_on_four_cpus() {
+    const ROUNDS: u64 = 20_000;
+
+    // Each counter crosses a page boundary and carries across it. Aligned instructions change the high half of the first.
+    let code = program!(
+        "mov edi, 0x300000",
+        "mov r8d, {rounds}",
+        "2: lock add qword ptr [rdi - 4], 0x40000000",
+        "lock inc dword ptr [rdi]",
+        "mov r9d, 1",
+        "lock xadd [rdi + 0xFFF], r9d",
+        "mov rax, [rdi + 0x1FFF]",
+        "3: lea r10, [rax + 1]",
+        "lock cmpxchg [rdi + 0x1FFF], r10",
+        "jne 3b",
+        "dec r8d",
+        "jnz 2b",
+        "out 0x10, al";
+        rounds = ROUNDS
+    );
+
+    on_each_engine(|| {
+        let mut machine = Machine::with_cpus(code, 4);
+        results_of_all(&mut machine);
+
+        let counters = [DATA - 4, DATA + 0xFFF, DATA + 0x1FFF];
+        let values = counters.map(|at| u64::from_le_bytes(machine.read(at, 8).try_into().unwrap()));
+        assert_eq!(values, [4 * ROUNDS * (0x4000_0000 + (1 << 32)), 4 * ROUNDS, 4 * ROUNDS]);
+    });
+}
+
+#[test]
 fn other_cpus_run_new_code_as_soon_as_they_see_it_published() {
     // CPU 0 writes each number as the immediate of a function, and then publishes it. The others call the function until it is
     // hot, count wrong results in R8, and acknowledge.

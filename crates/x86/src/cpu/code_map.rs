@@ -25,6 +25,8 @@ pub struct Memory {
     disk_pages: Pages<AtomicU64>,
     /// Whether `disk_pages` is kept. Only a machine that logs its blocks needs it.
     pub(super) tracks_disk: AtomicBool,
+    /// Held during a locked instruction that crosses a page boundary.
+    pub(super) split_lock: Mutex<()>,
 }
 
 impl Memory {
@@ -33,7 +35,7 @@ impl Memory {
     pub fn new(ram: Ram, cpus: Vec<Arc<Attention>>) -> Arc<Self> {
         let code = CodeMap::new(ram.pages(), cpus);
         let disk_pages = Pages::new(ram.pages() as usize);
-        Arc::new(Self { ram, code, disk_pages, tracks_disk: AtomicBool::new(false) })
+        Arc::new(Self { ram, code, disk_pages, tracks_disk: AtomicBool::new(false), split_lock: Mutex::new(()) })
     }
 
     /// Returns the guest RAM.

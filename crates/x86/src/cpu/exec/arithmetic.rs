@@ -105,8 +105,11 @@ impl Cpu {
             self.wrote_to_code(op, physical, SIZE.into());
             return Some(changed);
         }
-        // A locked access gets here only if it crosses a page boundary or is MMIO. It is then not atomic, as on other hosts
-        // without split lock support.
+        if LOCKED && let Some(changed) = self.change_across_pages(op, at, SIZE, &change)? {
+            return Some(changed);
+        }
+
+        // A locked access gets here only if it is MMIO.
         let old = self.load_to_store(at, SIZE)?;
         let (new, more) = change(old);
         self.store_slowly(op, at, new, SIZE)?;

@@ -12,6 +12,7 @@ pub(crate) mod moves;
 pub(crate) mod runs;
 pub(crate) mod scalar;
 pub(crate) mod segments;
+mod split_lock;
 pub(crate) mod steps;
 pub(crate) mod strings;
 pub(crate) mod system;
