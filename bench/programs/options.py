@@ -69,7 +69,7 @@ def parse(arguments: list[str]) -> Options:
     add("--engines", type=list_of(ENGINES, {}), help=f"some of {','.join(ENGINES)} (default: all; with --controls, not qemu)")
     add("--samples", type=at_least(1), default=3, help="samples of each row but `forks` (default: 3)")
     add("--scale", type=float, default=1, help="factor for the numbers of tasks, forks and children (default: 1)")
-    add("--parallelism", type=at_least(1), default=len(os.sched_getaffinity(0)), help="host processes of `humaneval` (default: the CPUs)")
+    add("--parallelism", type=at_least(1), default=len(os.sched_getaffinity(0)), help="host processes (default: the CPUs)")
     add("--cpu-model", choices=list(QEMU_CPUS), default=PORTABLE_CPU_MODEL, help="CPU of the guests (default: %(default)s)")
     add("--kernel-arguments", default="", help="extra kernel arguments for farfork's templates")
     add("--node-flag", dest="node_flags", action="append", default=[], metavar="FLAG", help="as --node-flag=--NAME; repeatable")

@@ -219,6 +219,11 @@ fn difference(instruction: &Instruction, case: &Case, expected: &Outcome, found:
     if ends_non_canonical && matches!(found.vector, 12 | 13) && found.rip == expected.rip {
         return None;
     }
+    // VCVTPS2PH is the only store that can also raise #XM. Either fault may come first.
+    let is_memory_fault = matches!(found.vector, 12 | 13 | 14 | 17) && found.rip == expected.rip;
+    if instruction.mnemonic() == Mnemonic::Vcvtps2ph && expected.vector == 19 && is_memory_fault {
+        return None;
+    }
 
     let vectors = [expected, found].map(|outcome| (outcome.vector, outcome.rip, outcome.cr2));
     if (expected.vector, expected.rip) != (found.vector, found.rip) {
