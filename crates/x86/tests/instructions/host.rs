@@ -140,6 +140,13 @@ pub(crate) fn difference(instruction: &Instruction, case: &Case, expected: &Outc
     if amd::differs(instruction, case, expected, found) {
         return None;
     }
+    let prefixes = || case.code.iter().take_while(|byte| **byte != 0x0F);
+    let has_null_segment = prefixes().any(|byte| matches!(byte, 0x26 | 0x2E | 0x36 | 0x3E));
+    let is_wide_movbe = matches!(instruction.code(), Code::Movbe_r64_m64 | Code::Movbe_m64_r64);
+    if is_wide_movbe && has_null_segment && prefixes().any(|byte| *byte == 0x66) {
+        // With both 66 and REX.W, Skylake obeys the segment prefixes that 64-bit mode ignores.
+        return None;
+    }
     if matches!([expected.vector, found.vector], [17, 12..=14] | [12..=14, 17]) {
         // The priority between #AC and other faults is implementation-specific.
         return None;

@@ -38,6 +38,15 @@ fn vector_of(code: &[u8], change: impl FnOnce(&mut State)) -> u64 {
     machine(code, change).run_to_handler(0).unwrap().vector
 }
 
+fn a_gather_with_a_segment_base_is_no_stack_access() {
+    let all = program!("vpcmpeqd xmm2, xmm2, xmm2");
+    let on_stack = program!("vpgatherdd xmm0, [rbp + xmm1], xmm2");
+    let with_segment = program!("vpgatherdd xmm0, fs:[rbp + xmm1], xmm2");
+
+    let vectors = [on_stack, with_segment].map(|code| vector_of(&[all, code].concat(), |state| state.general[5] = 1 << 62));
+    assert_eq!(vectors, [12, 13]);
+}
+
 fn avx_needs_its_state_enabled() {
     type Change = fn(&mut State);
 
@@ -164,6 +173,7 @@ fn cpuid_follows_the_enabled_state() {
 
 pub(crate) fn run_scenarios() {
     avx_needs_its_state_enabled();
+    a_gather_with_a_segment_base_is_no_stack_access();
     xcr0_accepts_only_valid_values();
     xsave_writes_only_the_selected_components();
     xrstor_loads_or_initializes_the_selected_components();

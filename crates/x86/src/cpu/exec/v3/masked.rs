@@ -88,12 +88,12 @@ rare! {
         Some(())
     }
     /// Each element is cleared in the mask when it has been loaded, so that the instruction can continue after a fault. The
-    /// segment base is in `from`.
+    /// base register is in `index`, and the segment base in `from`.
     fn gather(cpu, op) {
         cpu.check_avx()?;
         cpu.watch.alignment = Some(1);
         let elements = Elements::of(op);
-        let base = cpu.regs.get::<8>(op.base).wrapping_add_signed(op.displacement.into());
+        let base = cpu.regs.get::<8>(op.index).wrapping_add_signed(op.displacement.into());
         let indexes = cpu.fx.ymm(elements.indexes);
         let mut mask = cpu.fx.ymm(elements.mask);
         let mut value = cpu.fx.ymm(elements.data);
@@ -160,13 +160,19 @@ fn decode_gather(decoded: &mut Decoded, instruction: &Instruction) -> Option<()>
         is_narrow: has_narrow_address(instruction) || instruction.memory_displ_size() == 4,
     };
 
-    let base = instruction.memory_base();
+    let base = match instruction.memory_base() {
+        Register::None => Reg::ZERO,
+        base => place_of(base),
+    };
+    let segment = segment_of(instruction);
     decoded.push(Op {
         value: elements.to_bits().into(),
-        base: if base == Register::None { Reg::ZERO } else { place_of(base) },
+        // This only chooses between #SS and #GP. With FS or GS, no base makes it a stack access.
+        base: if segment == Reg::ZERO { base } else { Reg::ZERO },
+        index: base,
         shift: instruction.memory_index_scale().trailing_zeros() as u8,
         displacement: instruction.memory_displacement32().cast_signed(),
-        from: segment_of(instruction),
+        from: segment,
         ..bare(instruction, gather)
     });
     Some(())
