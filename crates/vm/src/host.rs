@@ -309,7 +309,7 @@ mod tests {
     fn v3_images_run_only_where_the_host_provides_that_model() {
         let mut host = Host::open_for(Backend::Soft).unwrap();
         let Ok(v3) = host.portable_v3().cloned() else {
-            println!("skipped: this host's CPU has no AVX2");
+            println!("SKIPPED: this host's CPU has no AVX2");
             return;
         };
         let asked = Asked { profile: &v3, leaves: &[], msrs: &[] };

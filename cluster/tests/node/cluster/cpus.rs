@@ -91,7 +91,7 @@ fn images_from_before_a_host_update_run_on_all_nodes() {
 #[test]
 fn a_new_cluster_builds_x86_64_v3_by_default_and_runs_both_models() {
     if !vm::host::can_emulate_v3() {
-        println!("skipped: this host's CPU has no AVX2");
+        println!("SKIPPED: this host's CPU has no AVX2");
         return;
     }
     let mut cluster = Cluster::unstarted("cpus-v3", 2);

@@ -47,7 +47,7 @@ impl Engine {
     /// Returns the same engine for x86-64-v3, or reports that the host cannot run it.
     pub(crate) fn with_v3(self) -> Option<Self> {
         if !Model::V3.runs_on_host() {
-            println!("SKIPPED: this host's CPU is not x86-64-v3");
+            println!("SKIPPED: this host's CPU has no AVX2, or lacks another part of x86-64-v3");
             return None;
         }
         Some(Self { model: Model::V3, ..self })
