@@ -27,7 +27,9 @@ pub(crate) fn has_memory(instruction: &Instruction) -> bool {
 
 /// Whether the memory operand's address has 32 bits.
 pub(crate) fn has_narrow_address(instruction: &Instruction) -> bool {
-    let (base, index) = (instruction.memory_base(), instruction.memory_index());
+    let base = instruction.memory_base();
+    let index = instruction.memory_index();
+
     // If the address has neither a base nor an index register, infer the address size from the size of the displacement.
     let has_none = base == Register::None && index == Register::None;
     base.size() == 4 || index.size() == 4 || has_none && instruction.memory_displ_size() == 4

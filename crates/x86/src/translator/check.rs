@@ -32,7 +32,7 @@ pub(super) fn check_if_enabled(request: &Request<'_>, unit: &Unit) {
     }
 }
 
-/// What is known about a register or a word of the context.
+/// The abstract value of a register or a word of the context.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Known {
     #[default]

@@ -105,7 +105,7 @@ struct Available {
     branches: u32,
 }
 
-/// What is known at a node, from the only path that leads there.
+/// The state of the analysis at a node, from the only path that leads there.
 #[derive(Clone, Debug, Default)]
 struct Path {
     registers: [Value; 16],

@@ -61,7 +61,7 @@ pub(crate) struct BlockStart {
     pub(crate) is_entry: bool,
 }
 
-/// What to translate, and where the result will be.
+/// The input of a translation: the blocks of a page, and the position of the resulting unit.
 #[derive(Debug)]
 pub(crate) struct Request<'a> {
     pub(crate) target: Target,

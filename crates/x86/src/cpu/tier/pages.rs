@@ -1,4 +1,4 @@
-//! What a CPU knows about the pages whose code it has executed: their profiles, their translations, and where they are mapped.
+//! The code pages that a CPU has executed: their profiles, their translations and their mappings.
 
 use std::collections::HashSet;
 use std::collections::hash_map::Entry;
