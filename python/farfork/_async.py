@@ -19,7 +19,7 @@ from ._errors import Error, GuestError
 from ._events import IDLE_TIMEOUT_S, ClusterEvent, EventCursor
 from ._http import error_of, query, segment
 from ._jobs import TaskResult, result_of
-from ._machines import GRACE_S, VARIABLES, BaseMachine, Result, Terms, arguments_of, checked, kill_all, milliseconds, value_of
+from ._machines import GRACE_S, VARIABLES, BaseMachine, Result, Terms, arguments_of, kill_all, milliseconds, value_of
 from ._methods import awaitable
 from ._volumes import Volume, open_archive, volume_of, volume_path
 
@@ -65,7 +65,7 @@ class AsyncMachine(BaseMachine[AsyncNode]):
         stdout, stderr = io.StringIO(), io.StringIO()
         end = await self._stream("exec", _program(command, env, cwd, user), timeout, stdout, stderr)
         result = Result(-end["signal"] if end["signal"] else end["status"], stdout.getvalue(), stderr.getvalue())
-        return checked(result) if check else result
+        return await self._checked(result) if check else result
 
     async def start(
         self, command: str | Sequence[str], *, env: Mapping[str, str] | None = None, cwd: str | None = None, user: str = ""

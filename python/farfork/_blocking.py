@@ -18,7 +18,7 @@ from ._errors import Error, GuestError
 from ._events import IDLE_TIMEOUT_S, ClusterEvent, EventCursor
 from ._http import Node, segment
 from ._jobs import TaskResult, result_of
-from ._machines import GRACE_S, VARIABLES, BaseMachine, Result, Terms, arguments_of, checked, kill_all, value_of
+from ._machines import GRACE_S, VARIABLES, BaseMachine, Result, Terms, arguments_of, kill_all, value_of
 from ._methods import blocking, complete
 from ._volumes import Volume, open_archive, volume_of, volume_path
 
@@ -78,7 +78,7 @@ class Machine(BaseMachine[Node]):
             raise Error("DEADLINE_EXCEEDED", f"the program was killed after {timeout} s")
         status = (-1 if message.number() else 1) * message.signed()
         result = Result(status, *(text.decode(errors="replace") for text in output.values()))
-        return checked(result) if check else result
+        return complete(self._checked(result)) if check else result
 
     def start(
         self, command: str | Sequence[str], *, env: Mapping[str, str] | None = None, cwd: str | None = None, user: str = ""

@@ -28,6 +28,14 @@ FIRST_OUTPUT_BYTES_MAX = 4 << 20
 # The status of a first command that could not be run, as on the command line.
 NOT_RUN_STATUS = 125
 GONE = ("ENDED", "UNKNOWN_MACHINE")
+# The signal itself, and a shell's report of it.
+SIGILL_STATUSES = (-4, 132)
+# The kind and the model number of the CPU that lacks AVX.
+X86_64_V2 = ("soft", 26)
+AVX_HINT = (
+    "SIGILL (illegal instruction) often means that a program needs AVX, which the CPU model x86-64-v2 lacks: "
+    'build the template, or its base, with cpu_model="x86-64-v3" (--cpu-model x86-64-v3)'
+)
 
 
 class Terms(TypedDict, total=False):
@@ -177,6 +185,24 @@ class BaseMachine(ABC, Generic[N]):
     async def _info(self) -> dict[str, Any]:
         """Returns the API's description of the machine: state, labels, published ports and more."""
         return dict((await self._api.call("GET", f"/v1/machines/{self.id}"))["machine"])
+
+    async def _checked(self, result: Result) -> Result:
+        """Raises `CommandError` if a program has failed."""
+        if not result.status:
+            return result
+
+        output = (result.stderr or result.stdout)[-2000:].strip()
+        message = f"the program exited with status {result.status}: {output}"
+        if result.status in SIGILL_STATUSES and await self._lacks_avx():
+            message += f"\nhint: {AVX_HINT}"
+        raise CommandError(message)
+
+    async def _lacks_avx(self) -> bool:
+        try:
+            cpu = (await self._api.call("GET", f"/v1/machines/{self.id}")).get("cpu") or {}
+        except Error:
+            return False
+        return (cpu.get("kind"), cpu.get("model")) == X86_64_V2
 
     async def _branch(self, count: int, vary: Mapping[str, Iterable[Any]], terms: Terms) -> list[Self]:
         if any(isinstance(values, str | bytes) for values in vary.values()):
@@ -363,13 +389,6 @@ async def kill_all(machines: Sequence[BaseMachine[Any]]) -> None:
             # The image may have been lost with its node.
             with contextlib.suppress(Error):
                 await via.call("DELETE", left.paths.pop(0))
-
-
-def checked(result: Result) -> Result:
-    if result.status:
-        output = (result.stderr or result.stdout)[-2000:].strip()
-        raise CommandError(f"the program exited with status {result.status}: {output}")
-    return result
 
 
 def value_of(evaluation: Mapping[str, Any]) -> Any:

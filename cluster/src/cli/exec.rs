@@ -80,8 +80,6 @@ const QUEUE_LENGTH: usize = 16;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for delivering a signal or a hang-up on a connection of its own.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for the request that decides whether a hint applies.
-const HINT_TIMEOUT: Duration = Duration::from_secs(3);
 /// After this many signals in a row, the command exits without waiting for the program. Signals count as in a row if each comes
 /// within [`SIGNAL_WINDOW`] of the previous one.
 const SIGNALS_MAX: u32 = 3;
@@ -143,12 +141,7 @@ pub(super) async fn report_exit(id: &str, exit: Exit, context: &Context) -> Exit
 
 /// Returns whether SIGILL has killed a program in a machine without AVX. `false` if the machine's CPU cannot be found out.
 pub(super) async fn needs_avx(id: &str, exit: Exit, context: &Context) -> bool {
-    if !matches!(exit, Exit::Signal(SIGILL) | Exit::Status(SIGILL_STATUS)) {
-        return false;
-    }
-
-    let Ok(Ok(machine)) = tokio::time::timeout(HINT_TIMEOUT, context.client.machine(id)).await else { return false };
-    machine.value.cpu.is_some_and(|cpu| cpu.lacks_avx())
+    matches!(exit, Exit::Signal(SIGILL) | Exit::Status(SIGILL_STATUS)) && context.client.lacks_avx(id).await
 }
 
 /// Converts a program's exit to an exit code, as a shell does.

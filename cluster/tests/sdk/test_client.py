@@ -83,6 +83,11 @@ def test_programs_files_and_errors() -> None:
             3, "100000\n", "/tmp\n"
         )
         assert one.run("kill -9 $$", check=False).status == -9
+        lacks_avx = " avx" not in one.run("cat /proc/cpuinfo").stdout
+        for command, has_hint in [("kill -ILL $$", lacks_avx), ("exit 132", lacks_avx), ("exit 4", False)]:
+            with pytest.raises(farfork.CommandError) as failed:
+                one.run(command)
+            assert ("--cpu-model x86-64-v3" in str(failed.value)) == has_hint
         one.write("/tmp/a/b", data := os.urandom(200_000))
         assert one.read("/tmp/a/b") == data
         one.run("echo old >owned; chown 7:8 owned; chmod 640 owned")

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 
 import pytest
 from conftest import GATEWAYS, KEY, OTHER_KEY, READER_KEY, eventually, http
-from e2b import Sandbox, SandboxQuery
+from e2b import CommandExitException, Sandbox, SandboxQuery
 
 # Responds to a request with its Host header, or upgrades the connection and echoes a line.
 SERVER = r"""
@@ -122,6 +122,15 @@ def test_limits_domain_and_missing_network(box: Sandbox) -> None:
     assert "has no network" in api("GET", f"{own}/logs")[1]["logEntries"][0]["message"]
     status, said = api("POST", "/sandboxes", {"templateID": "base", "network": {"allowOut": ["192.0.2.1"]}})
     assert status == 400 and "has no network" in said["message"]
+
+
+def test_a_program_that_may_need_avx_gets_a_hint(box: Sandbox) -> None:
+    lacks_avx = " avx" not in box.commands.run("cat /proc/cpuinfo").stdout
+
+    for command, has_hint in [("kill -ILL $$", lacks_avx), ("exit 4", False)]:
+        with pytest.raises(CommandExitException) as failed:
+            box.commands.run(command)
+        assert ("--cpu-model x86-64-v3" in str(failed.value.error)) == has_hint
 
 
 def test_templates_are_listed_with_their_sizes() -> None:

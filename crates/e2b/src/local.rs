@@ -70,6 +70,10 @@ pub(crate) struct LocalSandbox {
 }
 
 impl LocalSandbox {
+    pub(crate) fn lacks_avx(&self) -> bool {
+        self.gateway.services.machines.lacks_avx(self.sandbox.record.id)
+    }
+
     pub(crate) fn of(gateway: &Arc<Gateway>, sandbox: Sandbox) -> Self {
         let open = || {
             tokio::spawn(remove_state_on_exit(gateway.clone(), sandbox.record.id));

@@ -11,8 +11,10 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use machines::guest::describe_exit;
+use node::guest::sigill::is_illegal_instruction;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use types::profile::AVX_HINT;
 
 use crate::Refusal;
 use crate::connect::{Call, MessageSender, deadline_exceeded, decode_base64};
@@ -103,12 +105,12 @@ pub(crate) async fn call(local: LocalSandbox, method: &str, mut call: Call) -> R
             check_variables(&start.process.envs)?;
             let (name, mut connection) = (start.process.cmd.clone(), local.long_lived().await?);
             connection.spawn(spawn(&local, &call, start)).await?;
-            Ok(call.stream(&keepalive, |out| show(connection, name, out)))
+            Ok(call.stream(&keepalive, |out| show(local, connection, name, out)))
         }
         "Connect" => {
             let (Tell { process, .. }, mut connection) = (call.only().await?, local.long_lived().await?);
             connection.sender.send(&ToAgent::Show(process.which())).await?;
-            Ok(call.stream(&keepalive, |out| show(connection, process.name(), out)))
+            Ok(call.stream(&keepalive, |out| show(local, connection, process.name(), out)))
         }
         "StreamInput" => {
             let fed = feed_all(&local, &mut call).await;
@@ -137,7 +139,7 @@ fn spawn(local: &LocalSandbox, call: &Call, Start { process, pty, tag, stdin }: 
     Spawn { program, tag, deadline_ms: call.deadline_ms }
 }
 
-async fn show(mut connection: Connection, name: String, out: MessageSender) -> Result<(), Refusal> {
+async fn show(local: LocalSandbox, mut connection: Connection, name: String, out: MessageSender) -> Result<(), Refusal> {
     loop {
         let data = |stream: &str, bytes: Vec<u8>| json!({ "data": { stream: STANDARD.encode(bytes) } });
         let event = match connection.receiver.receive().await.map_err(|error| Refusal::from(error).about(&name))? {
@@ -146,7 +148,7 @@ async fn show(mut connection: Connection, name: String, out: MessageSender) -> R
             FromAgent::Stderr(bytes) => data("stderr", bytes),
             FromAgent::Terminal(bytes) => data("pty", bytes),
             FromAgent::Exited(exit) => {
-                out.send(&json!({ "event": { "end": end(exit) } })).await;
+                out.send(&json!({ "event": { "end": end(&local, exit) } })).await;
                 return Ok(());
             }
             FromAgent::Overdue => return Err(deadline_exceeded()),
@@ -156,9 +158,13 @@ async fn show(mut connection: Connection, name: String, out: MessageSender) -> R
     }
 }
 
-fn end(exit: Exit) -> Value {
+fn end(local: &LocalSandbox, exit: Exit) -> Value {
     let code = if let Exit::Status(status) = exit { status } else { -1 };
-    json!({ "exitCode": code, "exited": code >= 0, "status": describe_exit(exit), "error": (code != 0).then(|| describe_exit(exit)) })
+    let status = describe_exit(exit);
+    let error =
+        if is_illegal_instruction(exit) && local.lacks_avx() { format!("{status}; {AVX_HINT}") } else { status.clone() };
+
+    json!({ "exitCode": code, "exited": code >= 0, "status": status, "error": (code != 0).then_some(error) })
 }
 
 async fn list(local: &LocalSandbox) -> Result<Response, Refusal> {

@@ -394,6 +394,12 @@ impl Machines {
         self.local.service().machines().known(id).is_some_and(|machine| machine.is_live())
     }
 
+    /// Returns whether a machine on this node has a CPU without AVX.
+    #[must_use]
+    pub fn lacks_avx(&self, id: MachineId) -> bool {
+        self.local.service().machines().lacks_avx(id)
+    }
+
     /// Opens a stream to the agent of a Linux guest.
     ///
     /// # Errors

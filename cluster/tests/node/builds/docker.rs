@@ -102,6 +102,18 @@ fn real_compose_the_python_sdk_and_mini_swe_agent_work_unchanged() {
 }
 
 #[test]
+fn real_containers_that_may_need_avx_get_a_hint() {
+    let Some(stage) = Stage::with(&["--default-cpu-model=x86-64-v2"]) else { return };
+    let script = "docker run -d --name kept box sleep 1000; docker exec kept cat /proc/cpuinfo; \
+                  docker exec kept sh -c 'exit 4'; docker exec kept sh -c 'kill -ILL $$'; \
+                  docker run --name ended box sh -c 'exit 132'; docker rm -f kept ended";
+    let said = CliOutput::of(stage.command(0, &["--", "sh", "-c", script]).output().unwrap());
+
+    let hints = ["kept", "ended"].map(|name| said.err.matches(&format!("container {name}: SIGILL")).count());
+    assert_eq!(hints, [usize::from(!said.out.contains(" avx")); 2], "{said:?}");
+}
+
+#[test]
 fn real_containers_outlive_their_socket_and_end_with_their_node() {
     let Some(mut stage) = Stage::start() else { return };
     let socket = stage.images.work.path().join("docker.sock");

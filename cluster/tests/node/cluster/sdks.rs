@@ -38,6 +38,8 @@ impl Stage {
         // A hundred machines and their clients compete with these nodes for CPU time.
         cluster.node_args = vec![linux::cpu(), "--e2b-plain".to_owned(), "--suspect-after=15s".to_owned()];
         cluster.node_args.push("--build-private-addresses".to_owned());
+        // The tests of the hint for programs that need AVX use this model.
+        cluster.node_args.push("--default-cpu-model=x86-64-v2".to_owned());
         for (flag, port) in [("e2b", 3000), ("https", 7443)] {
             cluster.node_args.push(format!("--{flag}=0.0.0.0:{port}"));
             cluster

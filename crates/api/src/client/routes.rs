@@ -3,6 +3,7 @@
 //! Besides the errors that each method lists, every request fails if the node is unreachable or denies the caller.
 
 use std::io;
+use std::time::Duration;
 
 use hyper::Method;
 use hyper::body::Bytes;
@@ -68,6 +69,14 @@ impl Client {
     /// Fails if the machine is not found.
     pub async fn machine(&self, id: &str) -> Result<Parsed<MachineAnswer>, ClientError> {
         self.get(&path(&["machines", id])).await
+    }
+
+    /// Returns whether a machine's CPU lacks AVX. `false` if the node does not say so at once, since this is only for a hint.
+    pub async fn lacks_avx(&self, id: &str) -> bool {
+        const TIMEOUT: Duration = Duration::from_secs(3);
+
+        let Ok(Ok(machine)) = tokio::time::timeout(TIMEOUT, self.machine(id)).await else { return false };
+        machine.value.cpu.is_some_and(|cpu| cpu.lacks_avx())
     }
 
     /// Kills several machines, or all.

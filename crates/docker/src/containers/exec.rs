@@ -10,6 +10,7 @@ use serde_json::json;
 use tokio::sync::mpsc;
 
 use super::machine;
+use super::monitor::warn_if_avx_is_missing;
 use super::streams::resize_program;
 use crate::container_record::{Container, Status, find, given, terminal_size, variables};
 use crate::engine::{Engine, Exec};
@@ -106,6 +107,8 @@ pub(crate) async fn start(engine: &Arc<Engine>, id: &str, mut call: Call) -> Res
                 }
             }
         };
+        warn_if_avx_is_missing(&engine, &container, code).await;
+
         // Clients ask for the exit code as soon as the output ends.
         finish(&engine, code);
         drop(output);

@@ -10,6 +10,7 @@ use agent::protocol::workload::{Report, WorkloadRequest};
 use agent::protocol::{FromAgent, ToAgent};
 use api::ErrorCode;
 use futures_util::StreamExt;
+use types::profile::{AVX_HINT, SIGILL_STATUS};
 
 use super::{binds, health, machine, ports};
 use crate::container_record::{Container, MountKind, Named, Status};
@@ -51,6 +52,9 @@ async fn monitor(engine: Arc<Engine>, container: Container, local: Arc<Local>) {
             ended = wait_for_exit(&engine, &container) => ended,
             never = checking => match never {},
         };
+        if let Ok((code, _)) = &ended {
+            warn_if_avx_is_missing(&engine, &container, *code).await;
+        }
         record_exit(&engine, &container, &local, ended).await
     };
     let exited = tokio::select! {
@@ -59,6 +63,14 @@ async fn monitor(engine: Arc<Engine>, container: Container, local: Arc<Local>) {
     };
     if let Some(container) = exited.filter(is_to_be_removed) {
         remove_automatically(&engine, &container, &local).await;
+    }
+}
+
+/// Gives a hint if SIGILL has killed a program in a container without AVX. The program's own output stays as it is.
+pub(super) async fn warn_if_avx_is_missing(engine: &Engine, container: &Container, exit_code: i32) {
+    if exit_code == SIGILL_STATUS && engine.client.lacks_avx(&container.machine).await {
+        let remedy = "for Docker's images, start the nodes with --default-cpu-model x86-64-v3, and pull or build them again";
+        (engine.settings.warn)(&format!("container {}: {AVX_HINT}; {remedy}", container.name));
     }
 }
 
