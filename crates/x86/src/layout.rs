@@ -119,8 +119,8 @@ const MODE_LEN: usize = SIGNAL_STACK_LEN + context::END as usize;
 pub(crate) const SLOTS: usize = 2 * MODE_LEN;
 pub(crate) const CELLS: usize = SLOTS + 16 * SLOT_COUNT;
 pub(crate) const CODE: usize = CELLS + 8 * CELL_COUNT;
-pub(crate) const PRIVATE_CODE_LEN: usize = 32 << 20;
-pub(crate) const SHARED_CODE_LEN: usize = 96 << 20;
+pub(crate) const PRIVATE_CODE_LEN: usize = 64 << 20;
+pub(crate) const SHARED_CODE_LEN: usize = 192 << 20;
 pub(crate) const WORKSPACE_LEN: usize = CODE + PRIVATE_CODE_LEN + SHARED_CODE_LEN;
 
 pub(crate) const fn context_of(mode: Mode) -> usize {
@@ -218,7 +218,8 @@ pub(crate) struct Miss {
 }
 
 impl Miss {
-    pub(crate) const SPAN_MAX: u16 = 256;
+    /// A longer lookup would also cross a page boundary too often.
+    pub(crate) const SPAN_MAX: u16 = 128;
 }
 
 /// Reason why translated code has exited, as it is reported in RAX. RSI has the linear address, if there is one.
@@ -248,7 +249,7 @@ impl Stop {
     const AT_SITE: u64 = 1 << 63;
     const WRITE: u64 = 1 << 62;
     const SHARED: u64 = 1 << 61;
-    const SPAN_AT: u32 = 53;
+    const SPAN_AT: u32 = 54;
 
     pub(crate) fn to_bits(self) -> u64 {
         let at_site = |site: Site| Self::AT_SITE | u64::from(site.to_bits());
@@ -295,7 +296,7 @@ impl Stop {
             0 if is_shared => Self::Misaligned(site),
             0 => Self::Interpret(site),
             resume => {
-                let span = u16::from((bits >> Self::SPAN_AT) as u8) + 1;
+                let span = (bits >> Self::SPAN_AT) as u16 % Miss::SPAN_MAX + 1;
                 Self::Miss(Miss { site, span, is_write: bits & Self::WRITE != 0, is_shared, resume: Position(resume) })
             }
         }

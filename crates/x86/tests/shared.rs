@@ -238,7 +238,9 @@ fn a_child_translates_nothing_that_is_shared() {
         let code = share(hot_loop(), &blocks);
         let before = content(&code);
         let mut second = child(hot_loop(), &code);
-        assert_eq!(run(&mut second), (7000, vec![]));
+        let (sum, logged) = run(&mut second);
+        let pages: Vec<u64> = logged.iter().map(|address| address & !0xFFF).collect();
+        assert_eq!((sum, pages), (7000, vec![CODE, CODE + 0x1000]), "the log has one block of each unit that is used");
         assert_eq!(second.cpu.translated_bytes(), EXIT_STUB_BYTES);
         assert!(content(&code) == before);
     });

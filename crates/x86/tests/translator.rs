@@ -500,24 +500,28 @@ fn units_that_are_merged_keep_their_behavior() {
 }
 
 #[test]
-fn the_cache_is_bounded_and_starts_again_when_it_is_full() {
-    const LIMIT: usize = 32 << 20;
+fn the_cache_is_bounded_reports_its_size_and_starts_again_when_it_is_full() {
+    const LIMIT: usize = 64 << 20;
 
     // Each offset in a page of loads is the start of another long unit.
     let loads = [program!("mov rdi, [rdi]").repeat(1300), program!("inc rax", "ret").to_vec()].concat();
-    let code = program!("mov edi, 0x300000", "call r12", "add r12, 3", "out 0x10, al");
+    let code = program!("mov edi, 0x300000", "call r12", "out 0x10, al");
     let tuning = Tuning { threshold: 0, drop_period: None };
 
     // The check of each translation would take most of the time here.
     let mut machine = Machine::new(code);
     machine.cpu.enable_translator(tuning).unwrap();
-    machine.write(0x11_0000, &loads);
+    let (sender, reports) = std::sync::mpsc::channel();
+    machine.cpu.report_translated_bytes(move |bytes| sender.send(bytes).unwrap());
     machine.write(DATA, &DATA.to_le_bytes());
-    change(&mut machine, |state| state.general[12] = 0x11_0000);
+
+    let pages = (0x11_0000..0x12_0000).step_by(0x1000);
+    pages.clone().for_each(|page| machine.write(page, &loads));
+    let starts = pages.flat_map(|page| (page..page + 1500).step_by(3));
 
     let mut most = 0;
-    for round in 1.. {
-        change(&mut machine, |state| state.rip = CODE);
+    for (round, start) in (1..).zip(starts) {
+        change(&mut machine, |state| (state.rip, state.general[12]) = (CODE, start));
         assert_eq!(result_of(&mut machine), round);
         let bytes = machine.cpu.translated_bytes();
         if bytes < most {
@@ -526,4 +530,7 @@ fn the_cache_is_bounded_and_starts_again_when_it_is_full() {
         most = bytes;
     }
     assert!((LIMIT * 3 / 4..=LIMIT).contains(&most), "{most}");
+
+    let reports: Vec<usize> = reports.try_iter().collect();
+    assert_eq!(reports[reports.len() - 2..], [most >> 18 << 18, 0]);
 }

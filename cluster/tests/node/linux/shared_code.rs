@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal};
 
-use super::{BASE, fork, in_time, provide, sh};
+use super::{BASE, PYTHON, fork, in_time, provide, sh};
 use crate::real::family;
 use crate::support::{Node, eventually, ids};
 
@@ -131,4 +132,86 @@ fn branches_that_are_forked_once_extend_the_code_of_their_template() {
         node.json(&["image", "rm", branched["image"]["id"].as_str().unwrap()]);
         size() > before + (256 << 10)
     });
+}
+
+/// Starts a Python that loads extension modules, which the template has never read from its disk.
+const FROM_DISK: &str =
+    "python3 -c 'import bz2, decimal, lzma; print(decimal.Decimal(len(lzma.compress(bz2.compress(bytes(9))))).ln())'";
+
+/// Returns the bytes of private translated code in the node's workers.
+fn private_code_bytes(node: &Node) -> u64 {
+    let mut total = 0;
+    for pid in family(node.pid().as_raw_pid()) {
+        let maps = fs::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
+        let ranges = maps.lines().filter(|line| line.contains(" r-xs ")).map(|line| line.split(' ').next().unwrap());
+        let files = ranges.filter_map(|range| fs::metadata(format!("/proc/{pid}/map_files/{range}")).ok());
+        total += files.map(|file| file.blocks() * 512).sum::<u64>();
+    }
+    total
+}
+
+/// Returns the code that a new child translates for [`FROM_DISK`], and the child, which stays busy so that it keeps the code.
+fn translate_in_a_child(node: &Node) -> (u64, String) {
+    let child = fork(node, PYTHON, 1).remove(0);
+    sh(node, &child, &format!("{FROM_DISK} && {{ while :; do :; done >/dev/null 2>&1 & echo $! >/dev/shm/busy; }}"));
+    (private_code_bytes(node), child)
+}
+
+#[test]
+fn the_next_child_gets_the_code_that_a_running_one_has_read_from_its_disk() {
+    // A node that builds the template would share the code of its main process from the start.
+    provide(&node(&[]), PYTHON);
+    let node = node(&[]);
+    provide(&node, PYTHON);
+
+    // The template becomes hot, so that the child with the work and the next one are spare children.
+    for _ in 0..4 {
+        let child = fork(&node, PYTHON, 1).remove(0);
+        node.json(&["kill", &child]);
+    }
+    let size = || metadata(&node, CODE).iter().map(|file| file.blocks() * 512).max().unwrap_or(0);
+    let size_before = size();
+    let (cold_bytes, first) = translate_in_a_child(&node);
+    assert!(cold_bytes > 2 << 20, "{cold_bytes}");
+
+    // Neither an exit nor a fork causes this.
+    in_time("the running child's code is shared", || size() > size_before + cold_bytes);
+    node.json(&["kill", &first]);
+    in_time("no further code is decoded", || {
+        let before = files(&node, CODE);
+        std::thread::sleep(Duration::from_secs(2));
+        files(&node, CODE) == before
+    });
+
+    let (warm_bytes, _) = translate_in_a_child(&node);
+    println!("{warm_bytes} of {cold_bytes} bytes");
+    assert!(warm_bytes < cold_bytes / 3);
+}
+
+#[test]
+fn translated_code_counts_towards_the_memory_of_its_machine_until_that_is_idle() {
+    let node = node(&["--no-shared-code", "--spare-children=0"]);
+    provide(&node, PYTHON);
+    let (code_bytes, child) = translate_in_a_child(&node);
+    assert!(code_bytes > 4 << 20, "{code_bytes}");
+
+    let anonymous_bytes = |pid: i32| {
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+        let kib = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.trim().strip_suffix(" kB"));
+        kib.map_or(0, |kib| kib.parse::<u64>().unwrap() << 10)
+    };
+    let other_bytes = || {
+        let own = node.pid().as_raw_pid();
+        let worker_bytes = family(own).into_iter().filter(|pid| *pid != own).map(anonymous_bytes).max().unwrap();
+        let used_bytes = node.http("GET", "/v1/node", b"").json()["memory"]["used_bytes"].as_u64().unwrap();
+        used_bytes.saturating_sub(worker_bytes)
+    };
+
+    // The node measures once a second.
+    std::thread::sleep(Duration::from_secs(3));
+    let busy_bytes = other_bytes();
+
+    sh(&node, &child, "kill $(cat /dev/shm/busy)");
+    in_time("the code is freed", || private_code_bytes(&node) < 1 << 20);
+    in_time("the node no longer counts it", || other_bytes() + code_bytes * 3 / 4 < busy_bytes);
 }

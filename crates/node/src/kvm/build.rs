@@ -110,9 +110,7 @@ impl KvmEngine {
         template::run_empty_command(&child);
         // The template's own programs are running by now, and may have ended the child.
         image.record_working_set(child.touched().unwrap_or(until_ready));
-        if let Err(error) = self.pool.share_code(image) {
-            tracing::warn!(image = %image.id(), %error, "cannot share decoded code: children start more slowly");
-        }
+        self.pool.share_code(image);
         Ok(())
     }
 

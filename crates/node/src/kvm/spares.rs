@@ -156,7 +156,8 @@ impl Spares {
         let Some(entry) = table.entry(request.image).filter(|entry| entry.request.limit_bytes == request.limit_bytes) else {
             return Vec::new();
         };
-        entry.ready.retain(|spare| spare.jailed.ended().is_none());
+        // A new fork takes milliseconds longer, while translating the code that a spare child lacks may take seconds.
+        entry.ready.retain(|spare| spare.jailed.ended().is_none() && !spare.jailed.has_outdated_code());
         let count = usize::try_from(request.count).unwrap_or(usize::MAX);
         if entry.ready.len() < count || !entry.ready.iter().all(|spare| spare.identified.fits(request.is_connected)) {
             return Vec::new();

@@ -160,6 +160,7 @@ impl Maker {
 /// A failed operation on a VM or a vCPU.
 #[derive(Debug, Error)]
 pub(crate) enum CallError {
+    /// A call to KVM, or another system call.
     #[error("{call} failed: {source}")]
     Kvm { call: &'static str, source: io::Error },
     #[error(transparent)]

@@ -64,7 +64,10 @@ impl Vm {
                 vcpu.set_cpuid2(cpuid).map_err(failed("KVM_SET_CPUID2"))?;
                 Ok(Vcpu::Kvm(vcpu))
             }
-            Self::Soft(vm) => Ok(Vcpu::Soft(vm.create_vcpu(index, cpuid))),
+            Self::Soft(vm) => vm
+                .create_vcpu(index, cpuid)
+                .map(Vcpu::Soft)
+                .map_err(|source| CallError::Kvm { call: "mmap of translated code", source }),
         }
     }
 

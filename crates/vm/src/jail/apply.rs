@@ -15,6 +15,7 @@ use types::MemorySize;
 
 use super::{Jail, Mechanism};
 use crate::class::Class;
+use crate::cpu::Backend;
 use crate::sys::pagemap::PAGEMAP_FD;
 use crate::sys::process;
 
@@ -236,7 +237,7 @@ pub(crate) const THREADS_MAX: u32 = Class::VCPUS_MAX as u32 + 8;
 pub(crate) const DESCRIPTORS_MAX: u64 = 2048;
 
 /// Limits the worker's address space and the size of its page file to what its class needs.
-pub(crate) fn limit_address_space(jail: &Jail, class: Class) -> io::Result<()> {
+pub(crate) fn limit_address_space(jail: &Jail, class: Class, backend: Backend) -> io::Result<()> {
     if !jail.has(Mechanism::Limits) {
         return Ok(());
     }
@@ -244,7 +245,8 @@ pub(crate) fn limit_address_space(jail: &Jail, class: Class) -> io::Result<()> {
     let file_bytes = Some(class.memory().bytes().max(x86::SHARED_CODE_FILE_LEN as u64));
     rustix::process::setrlimit(Resource::Fsize, Rlimit { current: file_bytes, maximum: file_bytes })?;
     // Each software CPU maps its own and the shared code, decoded and translated, and its own translated code twice.
-    let most = class.memory().bytes() + (224 << 20) + u64::from(class.vcpu_count()) * (256 << 20);
+    let vcpu_bytes = if backend == Backend::Soft { 448 << 20 } else { 256 << 20 };
+    let most = class.memory().bytes() + (224 << 20) + u64::from(class.vcpu_count()) * vcpu_bytes;
     Ok(rustix::process::setrlimit(Resource::As, Rlimit { current: Some(most), maximum: Some(most) })?)
 }
 

@@ -5,10 +5,9 @@
 //! translates them into a memfd ──▶ the pool seals it ──▶ later children map it, and a few of them log what is still missing
 //! ```
 //!
-//! A child contributes only addresses, so no byte from one child reaches another. A log is read when its image is forked again,
-//! since most images are forked only once.
+//! A child contributes only addresses, so no byte from one child reaches another. Logs are read only once their image has been
+//! forked again, since most images are forked only once.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs::File;
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
@@ -16,37 +15,27 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
-use serde_bytes::ByteArray;
-use types::{EXTENT_SIZE, ExtentIndex, GuestAddress, ImageId, PAGE_SIZE};
-use x86::{LoggedBlock, SHARED_CODE_FILE_LEN};
+use types::ImageId;
+use x86::SHARED_CODE_FILE_LEN;
 
-use super::block_logs::{Log, Progress};
+use super::block_logs::{Log, READ_INTERVAL};
+use super::machine::Jailed;
+use super::shared_blocks::{Blocks, Demand, NEW_BLOCKS_MIN, keep_present, pages_max};
 use super::worker::Worker;
 use super::{Inner, PoolError, spawn};
 use crate::class::Devices;
 use crate::cpu::Backend;
 use crate::image::Image;
 use crate::memfd;
-use crate::worker::code::DecodeRequest;
 use crate::worker::protocol::ToWorker;
 
 /// Maximum number of images that have shared code, and of further images that have only a log.
 const IMAGES_MAX: usize = 16;
 /// All shared code together may take this fraction of the host's memory. The most recently used is always kept.
 const HOST_MEMORY_DIVISOR: u64 = 32;
-/// Limits on the shared code of one image. Its pages are also at most a fraction of its RAM, since the worker that translates
-/// them has the memory limit of such a machine.
-const PAGES_MAX: u64 = 8 << 10;
-const RAM_DIVISOR: u64 = 16;
-const BLOCKS_PER_PAGE: usize = 80;
-/// Code is decoded again when this many blocks are new, and at least 1/`GROWTH_DIVISOR` of the old number. Running children
-/// keep the older files alive, so their number must stay small.
-const NEW_BLOCKS_MIN: usize = 256;
-const GROWTH_DIVISOR: usize = 16;
-/// Maximum number of children of an image that have a log at the same time.
-const LOGS_MAX: usize = 4;
-/// Time without new logs after logs that had too little that was new, and after a failure.
-const LOG_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum number of children of an image whose logs are read at the same time.
+const LOGS_MAX: usize = 16;
+/// Time without new logs after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The shared code of a pool's images.
@@ -69,12 +58,14 @@ struct Entry {
     id: ImageId,
     image: Weak<Image>,
     code: Option<Arc<Code>>,
-    /// Blocks that were logged, but are too few to decode the code again.
-    pending: Vec<LoggedBlock>,
+    demand: Demand,
+    /// Number of children that have been forked to log for this image.
+    children: u64,
     logs: Vec<Arc<Log>>,
     /// The time before which no further child gets a log.
     next_log: Instant,
-    phase: Phase,
+    /// Whether a call of [`update`] has taken the demand.
+    is_reading: bool,
 }
 
 /// A sealed file of shared code, the memory that it takes, and the blocks that it was made from.
@@ -82,18 +73,28 @@ struct Entry {
 struct Code {
     file: File,
     bytes: u64,
-    blocks: Vec<LoggedBlock>,
-    sorted_blocks: Vec<LoggedBlock>,
-    /// Whether it has reached a limit, so that further logs would be useless.
-    is_full: bool,
+    blocks: Blocks,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Phase {
-    Idle,
-    /// The logs wait for the pool's thread.
-    Due,
-    Reading,
+impl Entry {
+    /// Returns whether there is room for another log. If necessary, it drops the one that has been quiet the longest.
+    fn make_room_for_log(&mut self) -> bool {
+        if self.logs.len() >= LOGS_MAX {
+            let quiet = self.logs.iter().enumerate().filter_map(|(position, log)| Some((log.quiet_time()?, position)));
+            let Some((_, quietest)) = quiet.max() else { return false };
+            self.logs.remove(quietest);
+        }
+
+        self.next_log <= Instant::now()
+    }
+
+    fn has_logs_to_watch(&self) -> bool {
+        self.children > 1 && !self.logs.is_empty()
+    }
+
+    fn has_logs_to_read(&self) -> bool {
+        !self.is_reading && self.has_logs_to_watch() && self.logs.iter().any(|log| log.is_due())
+    }
 }
 
 impl State {
@@ -111,10 +112,11 @@ impl State {
                     id: image.id(),
                     image: Arc::downgrade(image),
                     code: None,
-                    pending: Vec::new(),
+                    demand: Demand::default(),
+                    children: 0,
                     logs: Vec::new(),
                     next_log: Instant::now(),
-                    phase: Phase::Idle,
+                    is_reading: false,
                 }
             }
         };
@@ -127,7 +129,7 @@ impl State {
     fn learner(&mut self, image: &Arc<Image>) -> ImageId {
         let is_first = self.entry(image.id()).is_none();
         if let Some(entry) = image.predecessor().filter(|_| is_first).and_then(|id| self.entry(id))
-            && entry.phase != Phase::Reading
+            && !entry.is_reading
         {
             (entry.id, entry.image) = (image.id(), Arc::downgrade(image));
         }
@@ -141,7 +143,7 @@ impl State {
     fn make_room(&mut self, with_code: bool) {
         let is_alike = |entry: &Entry| entry.code.is_some() == with_code;
         if self.entries.iter().filter(|entry| is_alike(entry)).count() >= IMAGES_MAX {
-            let is_idle = |entry: &Entry| is_alike(entry) && entry.phase == Phase::Idle;
+            let is_idle = |entry: &Entry| is_alike(entry) && !entry.is_reading;
             let oldest = self.entries.iter().position(is_idle).or_else(|| self.entries.iter().position(is_alike));
             self.entries.remove(oldest.expect("there are several"));
         }
@@ -185,181 +187,178 @@ impl Caches {
         self.changed.notify_all();
     }
 
-    /// Passes an image's logs to the pool's thread if one of them is to be read.
-    fn check_logs(&self, id: ImageId) {
-        let logs = self.state.lock().entry(id).filter(|entry| entry.phase == Phase::Idle).map(|entry| entry.logs.clone());
-        let is_due = logs.into_iter().flatten().any(|log| log.progress() != Progress::Fresh);
-
-        if is_due && let Some(entry) = self.state.lock().entry(id).filter(|entry| entry.phase == Phase::Idle) {
-            entry.phase = Phase::Due;
+    /// Has the log of a worker that has exited read, so that the next child has its code.
+    pub(super) fn note_exit(&self, worker: &Arc<Worker>) {
+        let state = self.state.lock();
+        if state.entries.iter().flat_map(|entry| &entry.logs).any(|log| log.note_exit(worker)) {
             self.changed.notify_all();
         }
     }
+
+    /// Waits for an image whose logs are to be read. Returns `None` when the pool stops.
+    fn next_due(&self) -> Option<Arc<Image>> {
+        let mut state = self.state.lock();
+        while !state.is_stopping {
+            // The least recently used comes first, so that a busy image does not keep the others waiting.
+            let due = state.entries.iter().filter(|entry| entry.has_logs_to_read()).find_map(|entry| entry.image.upgrade());
+            if due.is_some() {
+                return due;
+            }
+
+            if state.entries.iter().any(Entry::has_logs_to_watch) {
+                self.changed.wait_for(&mut state, READ_INTERVAL);
+            } else {
+                self.changed.wait(&mut state);
+            }
+        }
+        None
+    }
 }
 
-/// Sends the shared code of `image` to a shell that is about to map the image, and a log unless enough other children have one.
-pub(super) fn attach(inner: &Arc<Inner>, worker: &Arc<Worker>, image: &Arc<Image>) -> Result<(), PoolError> {
-    let is_linux = matches!(image.class().devices(), Devices::Linux { .. });
-    if !inner.settings.shares_code || !is_linux || inner.host.backend() != Backend::Soft {
-        return Ok(());
+/// Whether the children of Linux guests share code in this pool.
+pub(super) fn is_shared(inner: &Inner) -> bool {
+    inner.settings.shares_code && inner.host.backend() == Backend::Soft
+}
+
+fn has_shared_code(inner: &Inner, image: &Image) -> bool {
+    is_shared(inner) && matches!(image.class().devices(), Devices::Linux { .. })
+}
+
+/// Sends the shared code of `image` to a shell that is about to map the image.
+pub(super) fn send_code(inner: &Inner, worker: &Worker, image: &Image) -> Result<(), PoolError> {
+    let Some(code) = inner.code.state.lock().use_code(image) else { return Ok(()) };
+    *worker.code_users.lock() = Some(Arc::clone(&code.blocks.users));
+    worker.send(&ToWorker::SharedCode, &[code.file.as_fd()])
+}
+
+impl Jailed {
+    /// Whether a child that was forked now would get newer shared code than this one has.
+    #[must_use]
+    pub fn has_outdated_code(&self) -> bool {
+        let Some(image) = self.image() else { return false };
+        let current = self.inner.code.state.lock().use_code(&image);
+        let own = self.worker.code_users.lock().clone();
+        current.is_some_and(|current| own.is_none_or(|own| !Arc::ptr_eq(&own, &current.blocks.users)))
+    }
+}
+
+/// Gives a log to a shell that is being prepared, since it cannot map one later. Its fork decides whether the log is read.
+pub(super) fn prepare_log(inner: &Inner, worker: &Arc<Worker>, image: &Image) -> Result<Option<Arc<Log>>, PoolError> {
+    let log = has_shared_code(inner, image).then(|| Log::create(worker)).flatten();
+    log.as_ref().map_or(Ok(()), |log| log.send_to(worker))?;
+    Ok(log)
+}
+
+/// Records a new child of `image`. Unless enough others have a log, it calls `log_of_child`, and returns the result.
+pub(super) fn note_fork(
+    inner: &Arc<Inner>,
+    image: &Arc<Image>,
+    log_of_child: impl FnOnce() -> Option<Arc<Log>>,
+) -> Option<Arc<Log>> {
+    if !has_shared_code(inner, image) {
+        return None;
     }
     let dependent: Weak<Inner> = Arc::downgrade(inner);
     image.notify_on_drop(dependent);
-    let learner = inner.code.state.lock().learner(image);
-    inner.code.check_logs(learner);
+
     let mut state = inner.code.state.lock();
-    let code = state.use_code(image);
-    let is_full = code.as_ref().is_some_and(|code| code.is_full);
-    let wants_log = |entry: &&mut Entry| !is_full && entry.logs.len() < LOGS_MAX && entry.next_log <= Instant::now();
-    let log = state.entry(learner).filter(wants_log).and_then(|entry| {
-        // A child works without a log, so a failure to create one is left to the next child.
-        let log = Arc::new(Log::create(worker).ok()?);
-        entry.logs.push(Arc::clone(&log));
-        Some(log)
-    });
-    drop(state);
-    code.map_or(Ok(()), |code| worker.send(&ToWorker::SharedCode, &[code.file.as_fd()]))?;
-    log.map_or(Ok(()), |log| worker.send(&ToWorker::BlockLog, &[log.file.as_fd()]))
+    let learner = state.learner(image);
+    let entry = state.entry(learner)?;
+    entry.children += 1;
+    if entry.children == 2 || entry.logs.is_empty() {
+        // The pool's thread may be waiting without a timeout.
+        inner.code.changed.notify_all();
+    }
+
+    let log = entry.make_room_for_log().then(log_of_child)??;
+    log.start(entry.children);
+    entry.logs.push(Arc::clone(&log));
+    Some(log)
 }
 
 /// Main loop of the thread that reads logs and has their blocks decoded.
 pub(super) fn read_logs(inner: Arc<Inner>) {
-    loop {
-        let due = |state: &State| state.entries.iter().position(|entry| entry.phase == Phase::Due);
-        let mut state = inner.code.state.lock();
-        inner.code.changed.wait_while(&mut state, |state| !state.is_stopping && due(state).is_none());
-        let Some(position) = due(&state).filter(|_| !state.is_stopping) else { return };
-        let Some(image) = state.entries[position].image.upgrade() else {
-            state.entries.remove(position);
-            continue;
-        };
-        drop(state);
-        if let Err(error) = update(&inner, &image)
-            && !inner.lock().is_stopping
-        {
-            tracing::warn!(image = %image.id(), %error, "cannot share decoded code: children start more slowly");
-        }
+    while let Some(image) = inner.code.next_due() {
+        update(&inner, &image);
     }
 }
 
-/// Reads an image's logs, and replaces its shared code if enough blocks are new.
-pub(super) fn update(inner: &Inner, image: &Arc<Image>) -> Result<(), PoolError> {
+/// Reads an image's logs, and replaces its shared code if enough blocks are new. Returns whether the logs had many new blocks,
+/// and the code can take them.
+pub(super) fn update(inner: &Inner, image: &Arc<Image>) -> bool {
     let mut state = inner.code.state.lock();
+    let is_reading = |state: &mut State| state.entry(image.id()).is_some_and(|entry| entry.is_reading);
+    inner.code.changed.wait_while(&mut state, is_reading);
+
     let old = state.use_code(image);
-    let Some(entry) = state.entry(image.id()).filter(|entry| entry.phase != Phase::Reading) else { return Ok(()) };
+    let Some(entry) = state.entry(image.id()) else { return false };
     let logs = entry.logs.clone();
-    let mut pending = std::mem::take(&mut entry.pending);
-    entry.phase = Phase::Reading;
+    let mut demand = std::mem::take(&mut entry.demand);
+    entry.is_reading = true;
     drop(state);
 
-    // This comes before the reads, so that they have all entries of a log that is complete.
-    let complete: Vec<&Arc<Log>> = logs.iter().filter(|log| log.progress() == Progress::Complete).collect();
-    let old_blocks = old.as_ref().map_or(&[][..], |code| &code.blocks);
-    let made = read_new_blocks(&logs, old.as_deref(), &pending).and_then(|logged| {
-        pending.extend(select(image, logged.into_iter()).0);
-        if pending.len() < NEW_BLOCKS_MIN.max(old_blocks.len() / GROWTH_DIVISOR) {
-            return Ok(None);
-        }
-        decode(inner, image, old_blocks.iter().copied().chain(std::mem::take(&mut pending))).map(Some)
+    // This comes before the reads, so that they have all entries of a log that has ended.
+    let ended: Vec<&Arc<Log>> = logs.iter().filter(|log| log.has_ended()).collect();
+    let no_blocks = Blocks::default();
+    let shared = old.as_ref().map_or(&no_blocks, |code| &code.blocks);
+
+    let new_blocks = read_new_blocks(image, &logs, shared, &mut demand);
+    let may_replace = demand.may_replace(shared, Instant::now());
+    let has_new_code = may_replace && new_blocks.as_ref().is_ok_and(|count| *count >= NEW_BLOCKS_MIN);
+    let made = new_blocks.and_then(|_| {
+        let is_due = may_replace && demand.is_worth_decoding(shared);
+        let blocks = is_due.then(|| demand.take_blocks(shared, pages_max(image)));
+        blocks.map(|blocks| decode(inner, image, blocks)).transpose()
     });
+    if let Err(error) = &made
+        && !inner.lock().is_stopping
+    {
+        tracing::warn!(image = %image.id(), %error, "cannot share decoded code: children start more slowly");
+    }
 
     let mut state = inner.code.state.lock();
+    inner.code.changed.notify_all();
     // The entry is gone if it was displaced, or if the zygote has exited.
-    let Some(entry) = state.entry(image.id()).filter(|entry| entry.phase == Phase::Reading) else { return made.map(drop) };
-    entry.pending = pending;
-    entry.phase = Phase::Idle;
-    entry.logs.retain(|log| !complete.iter().any(|other| Arc::ptr_eq(log, other)));
-    if !complete.is_empty() || made.is_err() {
-        entry.next_log = Instant::now() + if made.is_ok() { LOG_INTERVAL } else { RETRY_INTERVAL };
-    }
-    let Some(code) = made? else { return Ok(()) };
+    let Some(entry) = state.entry(image.id()).filter(|entry| entry.is_reading) else { return false };
+    entry.demand = demand;
+    entry.is_reading = false;
+    entry.logs.retain(|log| !ended.iter().any(|other| Arc::ptr_eq(log, other)));
+
+    let code = match made {
+        Ok(Some(code)) => code,
+        Ok(None) => return has_new_code,
+        Err(_) => {
+            entry.logs.clear();
+            entry.next_log = Instant::now() + RETRY_INTERVAL;
+            return false;
+        }
+    };
 
     if entry.code.is_none() {
         state.make_room(true);
     }
-    let entry = state.use_entry(image);
-    entry.code = Some(Arc::new(code));
-    entry.next_log = Instant::now();
+    state.use_entry(image).code = Some(Arc::new(code));
     state.limit_bytes(inner.host.memory_bytes() / HOST_MEMORY_DIVISOR);
     drop(state);
 
     replace_prepared(inner, image);
-    Ok(())
+    has_new_code
 }
 
-/// Returns the new entries of logs that are neither in the code nor pending.
-fn read_new_blocks(logs: &[Arc<Log>], code: Option<&Code>, pending: &[LoggedBlock]) -> Result<Vec<LoggedBlock>, PoolError> {
-    let mut blocks = Vec::new();
+/// Adds the new entries of logs to `demand`. Returns the number of blocks that were not known.
+fn read_new_blocks(image: &Image, logs: &[Arc<Log>], shared: &Blocks, demand: &mut Demand) -> Result<usize, PoolError> {
+    let mut count = 0;
     for log in logs {
-        blocks.extend(log.read_new().map_err(|source| PoolError::Step { step: "reading a block log", source })?);
+        let logged = log.read_new().map_err(|source| PoolError::Step { step: "reading a block log", source })?;
+        count += demand.add(shared, log.child(), logged, |blocks| keep_present(image, blocks));
     }
-
-    let shared = code.map_or(&[][..], |code| &code.sorted_blocks);
-    blocks.retain(|block| shared.binary_search(block).is_err());
-    if !blocks.is_empty() {
-        let mut known: HashSet<LoggedBlock> = pending.iter().copied().collect();
-        blocks.retain(|block| known.insert(*block));
-    }
-    Ok(blocks)
-}
-
-fn pages_max(image: &Image) -> usize {
-    let pages = PAGES_MAX.min(image.class().memory().bytes() / PAGE_SIZE / RAM_DIVISOR);
-    usize::try_from(pages).expect("limited above")
-}
-
-/// Reads pages of an image by the addresses of logged blocks.
-struct PageReader<'a> {
-    image: &'a Image,
-    /// The extent of the disk that was read last, and its content unless it is absent or zero.
-    extent: Option<(ExtentIndex, Option<Vec<u8>>)>,
-}
-
-impl PageReader<'_> {
-    /// Returns `None` if the page is not on this node.
-    fn read(&mut self, address: u64) -> Option<ByteArray<4096>> {
-        let mut page = ByteArray::new([0; _]);
-        let Some(offset) = address.checked_sub(LoggedBlock::ON_DISK) else {
-            return self.image.read_ram(GuestAddress(address), &mut page[..]).then_some(page);
-        };
-
-        let index = ExtentIndex(u32::try_from(offset / EXTENT_SIZE).ok()?);
-        if self.extent.as_ref().is_none_or(|(last, _)| *last != index) {
-            // A child that needs a damaged extent reports it.
-            self.extent = Some((index, self.image.disk()?.read_extent(index).unwrap_or_default()));
-        }
-        let (_, extent) = self.extent.as_ref()?;
-        page.copy_from_slice(extent.as_ref()?.get(usize::try_from(offset % EXTENT_SIZE).ok()?..)?.first_chunk::<4096>()?);
-        Some(page)
-    }
-}
-
-/// Returns the blocks that are in an image's resident memory or on its disk, within the limits, and a request to decode them.
-fn select(image: &Image, blocks: impl Iterator<Item = LoggedBlock>) -> (Vec<LoggedBlock>, DecodeRequest) {
-    let page_of = |block: &LoggedBlock| block.address() & !(PAGE_SIZE - 1);
-    let mut blocks: Vec<LoggedBlock> = blocks.collect();
-
-    // The pages are read in the order of their addresses, so that each extent is read once.
-    let mut addresses = BTreeSet::new();
-    for block in &blocks {
-        if addresses.len() < pages_max(image) {
-            addresses.insert(page_of(block));
-        }
-    }
-    let mut reader = PageReader { image, extent: None };
-    let pages: BTreeMap<_, _> = addresses.into_iter().filter_map(|address| Some((address, reader.read(address)?))).collect();
-
-    blocks.retain(|block| pages.get(&page_of(block)).is_some_and(|page| block.is_in(page)));
-    blocks.truncate(BLOCKS_PER_PAGE * pages_max(image));
-    let words = blocks.iter().map(|block| block.0).collect();
-    (blocks, DecodeRequest { blocks: words, pages })
+    Ok(count)
 }
 
 /// Has blocks decoded by a new worker. It never runs a guest, and its handlers have the same addresses as those of the children.
-fn decode(inner: &Inner, image: &Image, blocks: impl Iterator<Item = LoggedBlock>) -> Result<Code, PoolError> {
+fn decode(inner: &Inner, image: &Image, blocks: Blocks) -> Result<Code, PoolError> {
     let step = |step| move |source| PoolError::Step { step, source };
-    let (blocks, request) = select(image, blocks);
-    let is_full = blocks.len() == BLOCKS_PER_PAGE * pages_max(image) || request.pages.len() == pages_max(image);
+    let request = blocks.request(image);
     let bytes = postcard::to_stdvec(&request).expect("plain data");
     let input = memfd::create("farfork-decode-request", bytes.len() as u64).map_err(step("memfd_create"))?;
     input.write_all_at(&bytes, 0).map_err(step("writing a decode request"))?;
@@ -373,9 +372,7 @@ fn decode(inner: &Inner, image: &Image, blocks: impl Iterator<Item = LoggedBlock
     done?;
     memfd::seal_for_mapping(&file).map_err(step("sealing decoded code"))?;
     let bytes = memfd::stored_bytes(&file).map_err(step("measuring decoded code"))?;
-    let mut sorted_blocks = blocks.clone();
-    sorted_blocks.sort_unstable();
-    Ok(Code { file, bytes, blocks, sorted_blocks, is_full })
+    Ok(Code { file, bytes, blocks })
 }
 
 /// Kills the workers that were prepared with an image's old code. The pool prepares new ones.

@@ -244,6 +244,7 @@ fn forget(inner: &Inner, worker: &Arc<Worker>) {
     epoll::delete(&inner.events, worker.as_fd()).unwrap_or_default();
     worker.release_host_image();
     worker.close_tracker();
+    inner.code.note_exit(worker);
     let group = worker.group.lock().take();
     // The kernel may take a moment to see that the cgroup is empty. Other threads retry, since this thread must not block.
     let left = group.and_then(|mut group| (!group.remove()).then_some(group));

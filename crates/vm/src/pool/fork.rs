@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use types::{Guard, MachineId};
 
+use super::block_logs::Log;
 use super::machine::Jailed;
 use super::mail::Running;
 use super::seats::Prepared;
@@ -161,18 +162,24 @@ fn send_fork(
         let jailed = Jailed::child(id, inner, worker, image, limit_bytes);
         options.limit_bytes.map_or(Ok(()), |_| jailed.last.limit_memory(0)).map(|()| jailed)
     };
-    if let Some(Prepared { worker, latch }) = demand.take_prepared() {
+    if let Some(Prepared { worker, latch, log }) = demand.take_prepared() {
         let shell_ns = monotonic_ns();
         let jailed = become_child(worker)?;
         latch.open(id);
         jailed.worker.mail().latch = Some(latch);
+        code::note_fork(inner, image, || log);
         return Ok(Sent { jailed, origin: Origin { had_shell: true, shell_ns, was_prepared: true } });
     }
     let layers = image.read_only_layers().map_err(|source| PoolError::Step { step: "opening the image read-only", source })?;
     let (worker, had_shell) = demand.take()?;
     let shell_ns = monotonic_ns();
     let jailed = become_child(worker)?;
-    code::attach(inner, &jailed.worker, image)?;
+
+    // This comes first, since a branch from another node may take over the code of its predecessor.
+    let log = code::note_fork(inner, image, || Log::create(&jailed.worker));
+    code::send_code(inner, &jailed.worker, image)?;
+    log.map_or(Ok(()), |log| log.send_to(&jailed.worker))?;
+
     jailed.worker.send_disk_cache(jailed.worker.disk.get().and_then(|disk| disk.cache()).as_deref())?;
     placer::start(&jailed.worker, image)?;
     let bytes = image.wire().to_vec();

@@ -9,7 +9,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use types::{EXTENT_SIZE, PAGE_SIZE};
 
 use super::PoolError;
-use super::worker::{Worker, overhead_bytes};
+use super::worker::Worker;
 use crate::image::{ImageRegion, Layer};
 use crate::memfd;
 
@@ -96,7 +96,7 @@ impl LastImage {
         let state = self.lock();
         let charged_bytes: u64 = state.charged.iter().filter_map(Weak::upgrade).map(|layer| layer.size_bytes()).sum();
         let guest_bytes = self.limit_bytes + self.inherited_loose_bytes;
-        let bytes = guest_bytes + overhead_bytes(self.worker.class) + charged_bytes + state.released_bytes + more_bytes;
+        let bytes = guest_bytes + self.worker.overhead_bytes + charged_bytes + state.released_bytes + more_bytes;
         drop(state);
 
         let Some(group) = &*self.worker.group.lock() else { return Ok(()) };

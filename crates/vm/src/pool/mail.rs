@@ -30,6 +30,8 @@ pub(super) struct Mail {
     pub(super) touched: Option<Vec<WorkingSetRun>>,
     pub(super) flows: Option<Vec<Flow>>,
     pub(super) pages: Option<Result<u64, Failure>>,
+    /// The size of the machine's private translated code, according to the worker.
+    pub(super) code_bytes: u64,
     #[cfg(feature = "testing")]
     pub(super) attempted: Option<i32>,
     awaits: Awaited,
@@ -127,6 +129,10 @@ impl Mail {
                 let is_due = std::mem::take(&mut self.awaits.pages);
                 self.pages = is_due.then(|| count.map_err(bounded));
                 is_due
+            }
+            FromWorker::CodeBytes(bytes) => {
+                self.code_bytes = bytes;
+                true
             }
             FromWorker::Ended { reason, detail, console } => {
                 self.reported_end.get_or_insert(Ended { reason, detail: shortened(detail) });

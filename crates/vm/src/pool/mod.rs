@@ -24,6 +24,7 @@ mod rebase;
 mod resources;
 mod seats;
 mod self_test;
+mod shared_blocks;
 mod spawn;
 #[cfg(feature = "testing")]
 mod testing;
@@ -373,12 +374,15 @@ impl Pool {
         fork::fork_all(&self.inner, image, ids, options)
     }
 
-    /// Shares the code that a child of `image` has decoded so far with later children. Otherwise that happens in the background
-    /// when the image is forked again.
-    ///
-    /// # Errors
-    /// If the worker that decodes the code fails. The image can still be forked.
-    pub fn share_code(&self, image: &Arc<Image>) -> Result<(), PoolError> {
+    /// Whether children share decoded and translated code.
+    #[must_use]
+    pub fn shares_code(&self) -> bool {
+        code::is_shared(&self.inner)
+    }
+
+    /// Shares the code that children of `image` have run so far with later children, which otherwise happens in the background.
+    /// Returns whether they have reached much new code since the last time. A failure is only logged.
+    pub fn share_code(&self, image: &Arc<Image>) -> bool {
         code::update(&self.inner, image)
     }
 

@@ -99,14 +99,16 @@ impl Jailed {
         Ok(["RssAnon:", "VmSwap:", "VmPTE:"].into_iter().filter_map(kib).sum::<u64>() << 10)
     }
 
-    /// Returns the memory that killing the machine would free, and [`Self::cpu_time`]. That memory is [`Self::private_bytes`], and
-    /// the layers of its earlier freezes that no image uses any more.
+    /// Returns the memory that killing the machine would free, and [`Self::cpu_time`]. That memory is [`Self::private_bytes`], its
+    /// translated code, and the layers of its earlier freezes that no image uses any more.
     ///
     /// # Errors
     /// If the machine has ended.
     pub fn measure(&self) -> std::io::Result<(u64, Duration)> {
         let (private_bytes, cpu) = self.measure_worker()?;
-        Ok((private_bytes + self.last.sole_bytes(), cpu))
+        // A compromised worker may report any number.
+        let code_bytes = self.worker.mail().code_bytes.min(self.worker.overhead_bytes);
+        Ok((private_bytes + code_bytes + self.last.sole_bytes(), cpu))
     }
 
     /// A worker that has not run since the last call cannot have grown, so an idle machine costs one system call.

@@ -14,6 +14,7 @@ use std::time::Instant;
 
 use types::{ExtentIndex, GuestAddress, RegionKind};
 
+use super::block_logs::Log;
 use super::keeper::RETENTION;
 use super::worker::Worker;
 use super::{Forecast, Inner, PoolError, Settings, code};
@@ -30,6 +31,7 @@ const MAPPED_AHEAD_MAX: usize = 1024;
 pub(super) struct Prepared {
     pub(super) worker: Arc<Worker>,
     pub(super) latch: Latch,
+    pub(super) log: Option<Arc<Log>>,
 }
 
 #[derive(Debug)]
@@ -190,7 +192,8 @@ pub(super) fn prepare(inner: &Arc<Inner>, worker: Arc<Worker>, image: &Arc<Image
     let descriptors: Vec<BorrowedFd<'_>> = std::iter::once(&memfd).chain(layers).map(AsFd::as_fd).collect();
     let dependent: Weak<Inner> = Arc::downgrade(inner);
     image.notify_on_drop(dependent);
-    code::attach(inner, &worker, image)?;
+    code::send_code(inner, &worker, image)?;
+    let log = code::prepare_log(inner, &worker, image)?;
     let cache = worker.disk_cache(image);
     worker.send_disk_cache(cache.as_deref())?;
     *worker.prepared_cache.lock() = cache;
@@ -205,7 +208,7 @@ pub(super) fn prepare(inner: &Arc<Inner>, worker: Arc<Worker>, image: &Arc<Image
     });
     worker.send(&ToWorker::Prepare { image: image.wire().to_vec(), first: first.collect() }, &descriptors)?;
     worker.wait(|mail| mail.is_done.then_some(()))?;
-    Ok(Prepared { worker, latch })
+    Ok(Prepared { worker, latch, log })
 }
 
 impl Dependent for Inner {

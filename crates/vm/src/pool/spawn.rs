@@ -4,7 +4,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::worker::{Worker, cgroup_error, overhead_bytes};
+use super::worker::{Worker, cgroup_error};
 use super::{Inner, PoolError, State, Zygote};
 use crate::class::{Class, CpuModel};
 use crate::cpu::GuestCpu;
@@ -22,7 +22,7 @@ pub(super) fn build(inner: &Inner, class: Class, is_awaited: bool) -> Result<Arc
     let step = |step| move |source| PoolError::Step { step, source };
     let (ours, theirs) = Channel::pair().map_err(step("socketpair"))?;
     let number = inner.next_worker();
-    let worker = Arc::new(Worker::new(number, class, ours));
+    let worker = Arc::new(Worker::new(number, class, inner.host.backend(), ours));
     let zygote = {
         let mut state = inner.lock();
         let timeout = state.zygote_due.saturating_duration_since(Instant::now());
@@ -65,7 +65,7 @@ fn spawn_worker(
     let events = epoll::add(&inner.events, worker.as_fd(), epoll::EventData::new_u64(worker.number), epoll::EventFlags::IN);
     events.map_err(|error| PoolError::Step { step: "epoll_ctl", source: error.into() })?;
     let uid = uid_of_worker(inner.number, worker.number);
-    let memory = worker.class.memory().bytes() + overhead_bytes(worker.class);
+    let memory = worker.class.memory().bytes() + worker.overhead_bytes;
     let group = inner.groups.as_ref().map(|groups| groups.worker(worker.number, memory, THREADS_MAX)).transpose();
     let group = group.map_err(cgroup_error)?;
     let join_files = group.as_ref().map_or(Ok(Vec::new()), WorkerGroup::join_files).map_err(cgroup_error)?;

@@ -15,6 +15,7 @@ use super::mail::Mail;
 use super::tracker::Tracker;
 use super::{PoolError, WORKER_TIMEOUT};
 use crate::class::Class;
+use crate::cpu::Backend;
 use crate::disk::server::Attachment;
 use crate::disk::{Cache, Disk, Volume};
 use crate::host_image::{HostImage, Keeper, Watched};
@@ -41,6 +42,10 @@ pub(super) struct Worker {
     pub(super) disk: OnceLock<Arc<Attachment>>,
     /// Keeps the disk cache of a prepared worker until its machine does.
     pub(super) prepared_cache: Mutex<Option<Arc<Cache>>>,
+    /// Identifies the shared code that it has been sent, and counts it as a user.
+    pub(super) code_users: Mutex<Option<Arc<()>>>,
+    /// Bytes that it may use besides its guest's pages.
+    pub(super) overhead_bytes: u64,
     /// Serializes requests whose responses do not identify the request.
     request_lock: Mutex<()>,
     mail: Mutex<Mail>,
@@ -79,7 +84,7 @@ enum Watching {
 }
 
 impl Worker {
-    pub(super) fn new(number: u64, class: Class, channel: Channel) -> Self {
+    pub(super) fn new(number: u64, class: Class, backend: Backend, channel: Channel) -> Self {
         let (group, request_lock, mail) = (Mutex::new(None), Mutex::new(()), Mutex::new(Mail::default()));
         Self {
             number,
@@ -88,6 +93,8 @@ impl Worker {
             group,
             disk: OnceLock::new(),
             prepared_cache: Mutex::default(),
+            code_users: Mutex::default(),
+            overhead_bytes: overhead_bytes(class, backend),
             request_lock,
             mail,
             changed: Condvar::new(),
@@ -477,9 +484,10 @@ impl AsFd for Worker {
 }
 
 /// Bytes that a worker may use besides its guest's pages: for the process, its vCPUs, KVM's tables and page tables.
-pub(super) fn overhead_bytes(class: Class) -> u64 {
-    // A software CPU keeps up to 8 MiB of decoded code, 32 MiB of translated code, and their tables.
-    (16 << 20) + u64::from(class.vcpu_count()) * (64 << 20) + class.memory().bytes() / 64
+fn overhead_bytes(class: Class, backend: Backend) -> u64 {
+    // A software CPU keeps up to 8 MiB of decoded code, 64 MiB of translated code, and their tables.
+    let vcpu_bytes = if backend == Backend::Soft { 112 << 20 } else { 64 << 20 };
+    (16 << 20) + u64::from(class.vcpu_count()) * vcpu_bytes + class.memory().bytes() / 64
 }
 
 pub(super) fn cgroup_error(error: CgroupError) -> PoolError {

@@ -240,12 +240,13 @@ impl Builder {
             Err(error) => fail_and_exit(&self.shared, &Failure::of(&error, error.remedy())),
         };
         self.host.close_device();
+        code::watch_size(&shell, &self.shared);
         if matches!(class.devices(), Devices::Linux { network: true, .. }) {
             let registered = shell.frame.core.vm.signal_on_write(NETWORK_NOTIFY, &self.shared.bell);
             self.check("connecting the network card", registered.map_err(io::Error::other));
         }
         let fresh = (!is_awaited).then(|| self.rehearse(&shell));
-        if let Err(error) = limit_address_space(&self.shared.jail, class) {
+        if let Err(error) = limit_address_space(&self.shared.jail, class, self.host.backend()) {
             fail_and_exit(&self.shared, &failure("limiting the address space", &error));
         }
         (shell, fresh)

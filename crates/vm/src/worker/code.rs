@@ -5,11 +5,13 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteArray;
 use x86::{BlockLog, LoggedBlock};
 
+use super::Shared;
 use crate::cpu::Vcpu;
 use crate::shell::Shell;
 use crate::sys::soft::use_shared_code;
@@ -61,4 +63,17 @@ pub(super) fn use_log(shell: &Shell, descriptors: Vec<OwnedFd>) -> io::Result<()
         }
     }
     Ok(())
+}
+
+/// Makes the vCPUs tell the control thread the size of their private translated code.
+pub(super) fn watch_size(shell: &Shell, shared: &Arc<Shared>) {
+    for (index, vcpu) in shell.frame.core.vcpus.iter().enumerate() {
+        if let Vcpu::Soft(vcpu) = &mut *vcpu.lock() {
+            let shared = Arc::clone(shared);
+            vcpu.cpu().report_translated_bytes(move |bytes| {
+                shared.code_bytes[index].store(bytes as u64, Ordering::Relaxed);
+                shared.ring();
+            });
+        }
+    }
 }

@@ -102,6 +102,7 @@ pub(super) struct Control {
     is_awaited: bool,
     first_exit_timeout: Duration,
     has_reported_end: bool,
+    reported_code_bytes: u64,
     /// Whether the machine was killed, and the worker lives on only for its copier.
     is_halted: bool,
     /// For each vCPU, the probe command that it is executing, if any.
@@ -123,6 +124,7 @@ impl Control {
             is_awaited: false,
             first_exit_timeout: FIRST_EXIT_TIMEOUT,
             has_reported_end: false,
+            reported_code_bytes: 0,
             is_halted: false,
             pending,
             mappable: Mappable::Stdout,
@@ -224,11 +226,19 @@ impl Control {
                 self.send(&FromWorker::Answer { vcpu, answer });
             }
         }
+        self.report_code_size();
         if let (false, Some(ended)) = (self.has_reported_end, self.machine.ended()) {
             self.has_reported_end = true;
             let (printed, _) = self.machine.console().contents();
             let console = printed[printed.len().saturating_sub(CONSOLE_TAIL_BYTES)..].to_vec();
             self.send(&FromWorker::Ended { reason: ended.reason, detail: ended.detail, console });
+        }
+    }
+
+    fn report_code_size(&mut self) {
+        let bytes = self.shared.code_bytes.iter().map(|bytes| bytes.load(Ordering::Relaxed)).sum();
+        if std::mem::replace(&mut self.reported_code_bytes, bytes) != bytes {
+            self.send(&FromWorker::CodeBytes(bytes));
         }
     }
 

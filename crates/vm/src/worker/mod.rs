@@ -34,6 +34,7 @@ use parking_lot::Mutex;
 use types::Reason;
 use vmm_sys_util::eventfd::EventFd;
 
+use crate::class::Class;
 use crate::jail::Jail;
 use crate::jail::syscalls::Filters;
 use crate::machine::monitor::Observer;
@@ -51,6 +52,8 @@ pub(crate) struct Shared {
     bell: EventFd,
     /// Time of the first VM exit on the monotonic clock; 0 until then.
     first_exit_ns: AtomicU64,
+    /// The size of each vCPU's private translated code.
+    code_bytes: [AtomicU64; Class::VCPUS_MAX as usize],
     /// The builder thread, until it has been joined: by the first vCPU's thread, or by the control thread of a prepared worker.
     builder: Mutex<Option<JoinHandle<()>>>,
     /// Set when a prepared machine starts, and taken by the control thread.
@@ -66,7 +69,18 @@ impl Shared {
         let bell = EventFd::new(libc::EFD_CLOEXEC | libc::EFD_NONBLOCK)?;
         let first_exit_ns = AtomicU64::new(0);
         let (builder, activation, watch) = (Mutex::default(), Mutex::default(), Mutex::default());
-        Ok(Arc::new(Self { channel, filters, jail, bell, first_exit_ns, builder, activation, watch, tracker: OnceLock::new() }))
+        Ok(Arc::new(Self {
+            channel,
+            filters,
+            jail,
+            bell,
+            first_exit_ns,
+            code_bytes: Default::default(),
+            builder,
+            activation,
+            watch,
+            tracker: OnceLock::new(),
+        }))
     }
 
     /// Joins the builder thread, the last thread that can map an image.

@@ -364,6 +364,8 @@ pub enum FromWorker {
     Pages(Result<u64, Failure>),
     /// The guest's outbound traffic since the fork.
     Flows(Vec<Flow>),
+    /// The size of the machine's private translated code has changed.
+    CodeBytes(u64),
     /// The result of an escape attempt: 0 for success, or the errno.
     #[cfg(feature = "testing")]
     Attempted(i32),

@@ -249,13 +249,16 @@ impl Cpu {
                 self.run_one();
                 continue;
             }
-            self.budget = BUDGET;
-            if self.is_tiered() {
+
+            let tiered_budget = self.tiered_budget();
+            let budget = tiered_budget.unwrap_or(BUDGET);
+            self.budget = budget;
+            if tiered_budget.is_some() {
                 self.run_tiered();
             } else {
                 self.run_chain();
             }
-            self.executed += (BUDGET - self.budget).unsigned_abs() as u64;
+            self.executed += (budget - self.budget).unsigned_abs() as u64;
         }
     }
 

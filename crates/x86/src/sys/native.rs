@@ -22,7 +22,7 @@ use crate::layout::{
     self, CODE, IndirectBranch, JUMP_BITS, JUMP_MULTIPLIER, Link, Mode, PRIVATE_CODE_LEN, Position, SHARED_CODE_LEN, SLOTS,
     Slot, Stop, WORKSPACE_LEN, context,
 };
-use crate::translator::{self, Unit};
+use crate::translator::{self, PAGE_LEN, Unit};
 
 /// The code at position 0, which empty links and empty entries of the tables lead to. A call has lowered RSP by 8.
 const EXIT_STUB: [u8; 12] = [
@@ -133,6 +133,9 @@ impl NativeCode {
     pub(super) unsafe fn map_shared(&mut self, file: &File, offset: usize, len: usize) -> io::Result<()> {
         assert!(len <= SHARED_CODE_LEN && self.used == 0);
         self.shared_len = 0;
+        if len == 0 {
+            return Ok(());
+        }
 
         let start = self.workspace.at(CODE + PRIVATE_CODE_LEN);
         let protection = libc::PROT_READ | libc::PROT_EXEC;
@@ -351,12 +354,14 @@ impl Drop for NativeCode {
     }
 }
 
-/// Checks that this process may map and run translated code.
+/// Checks that this process may map private translated code, and shared code from a file like `shared`.
 ///
 /// # Errors
 /// If a policy of the host forbids it, such as SELinux without `execmem`.
-pub fn check_executable_memory() -> io::Result<()> {
-    NativeCode::new(Arc::new(Workspace::new()), Arc::new(Attention::new())).map(drop)
+pub fn check_executable_memory(shared: &File) -> io::Result<()> {
+    let mut code = NativeCode::new(Arc::new(Workspace::new()), Arc::new(Attention::new()))?;
+    // SAFETY: the code is dropped before anything can run it.
+    unsafe { code.map_shared(shared, 0, PAGE_LEN) }
 }
 
 fn check_mapping(start: *mut libc::c_void) -> io::Result<*mut libc::c_void> {

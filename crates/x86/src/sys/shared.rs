@@ -27,7 +27,7 @@ const HEADER_WORDS: usize = 5;
 const INDEX_LEN: usize = 4 << 20;
 /// Maximum lengths of the indexes in words.
 pub(crate) const INDEX_WORDS_MAX: usize = INDEX_LEN / 8 - HEADER_WORDS;
-pub(crate) const UNIT_INDEX_WORDS_MAX: usize = 4 << 20;
+pub(crate) const UNIT_INDEX_WORDS_MAX: usize = 6 << 20;
 /// The part of the units and of their index that is mapped in advance. It has the code that children run first.
 pub(super) const POPULATED_LEN: usize = 2 << 20;
 
@@ -121,7 +121,7 @@ impl Cpu {
         self.use_shared_blocks(SharedCode { map, index_words, ops, unit_index_words });
         if let Some(tier) = &mut self.tier {
             // SAFETY: the key shows that the units were translated for a CPU like this one, and the file does not change.
-            tier.use_shared(|code| units_len != 0 && unsafe { code.map_shared(file, UNITS_AT, units_len) }.is_ok());
+            tier.use_shared(|code| unsafe { code.map_shared(file, UNITS_AT, units_len) })?;
         }
         Ok(true)
     }
@@ -197,7 +197,7 @@ pub struct BlockLog {
 
 impl BlockLog {
     /// Size of the file in bytes.
-    pub const FILE_LEN: usize = 2 << 20;
+    pub const FILE_LEN: usize = 4 << 20;
 
     /// Maps a file of [`Self::FILE_LEN`] zeros.
     ///

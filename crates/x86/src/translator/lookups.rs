@@ -13,10 +13,6 @@ use super::registers;
 use crate::instructions::{has_memory, has_narrow_address, required_alignment};
 use crate::layout::{Miss, context};
 
-/// Largest range of a shared lookup. A longer one would cross a page boundary too often, and then fails.
-const SPAN_MAX: i64 = 128;
-const _: () = assert!(SPAN_MAX + 32 <= Miss::SPAN_MAX as i64, "aligning a range may lengthen it");
-
 /// A TLB lookup. Offsets count from the address of its first access.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Lookup {
@@ -265,9 +261,6 @@ impl Planner {
 
         let start = lookup.start.min(offset);
         let end = lookup.end.max(offset + access.size);
-        if end - start > SPAN_MAX {
-            return None;
-        }
 
         // One check of the start must cover all operands that need alignment.
         let alignment = lookup.alignment.max(access.alignment);
@@ -276,6 +269,9 @@ impl Planner {
             return None;
         }
         let start = start - (start - aligned_at).rem_euclid(alignment.into());
+        if end - start > Miss::SPAN_MAX.into() {
+            return None;
+        }
 
         Some(Lookup { start, end, is_write: lookup.is_write || access.is_write, is_shared: true, alignment, ..lookup })
     }

@@ -78,17 +78,16 @@ impl SoftVm {
         Self { memory: Memory::new(ram_of(slots), attentions), board, host_khz, translator }
     }
 
-    pub(super) fn create_vcpu(&self, index: u8, cpuid: &CpuId) -> SoftVcpu {
+    pub(super) fn create_vcpu(&self, index: u8, cpuid: &CpuId) -> std::io::Result<SoftVcpu> {
         let index = usize::from(index);
         let mut cpu = Cpu::new(socket(&self.board, index), index, Arc::clone(&self.memory), self.host_khz);
         let answer = |entry: &kvm_cpuid_entry2| ([entry.function, entry.index], [entry.eax, entry.ebx, entry.ecx, entry.edx]);
         cpu.set_cpuid(cpuid.as_slice().iter().map(answer).collect());
 
         if let Some(tuning) = self.translator.tuning() {
-            // The CPU interprets if this fails. The node has tried the same at its start, and has reported a host's policy.
-            let _ = cpu.enable_translator(tuning);
+            cpu.enable_translator(tuning)?;
         }
-        SoftVcpu { cpu }
+        Ok(SoftVcpu { cpu })
     }
 
     /// The VM's memory, which must be notified of writes that do not come from its vCPUs.

@@ -1,5 +1,7 @@
 //! The setting that turns the software CPU's translator on and off.
 
+use std::io;
+
 use serde::{Deserialize, Serialize};
 use x86::Tuning;
 
@@ -23,11 +25,11 @@ impl Translator {
             return self;
         }
 
-        let Err(error) = x86::check_executable_memory() else { return self };
+        let Err(error) = check_executable_memory() else { return self };
         tracing::warn!(
             %error,
-            "this host forbids executable memory, so guests are only interpreted and run about 4 times slower: allow it \
-             (in SELinux, with execmem), or pass --translator off"
+            "this host forbids executable memory, so guests are only interpreted and run several times slower: allow it \
+             (in SELinux, with execmem, and execute for tmpfs files), or pass --translator off"
         );
         Self::Off
     }
@@ -39,4 +41,10 @@ impl Translator {
             Self::Stress => Some(Tuning::STRESS),
         }
     }
+}
+
+/// Maps private and shared code as a worker would.
+fn check_executable_memory() -> io::Result<()> {
+    let shared = crate::memfd::create("farfork-code-check", types::PAGE_SIZE)?;
+    x86::check_executable_memory(&shared)
 }

@@ -363,5 +363,5 @@ pub(super) const CASES: &[Case] = &[
         &[Limits],
         limits::processes,
     ),
-    case("memory", "writes to 160 MiB of memory", Nothing, (ControlGroup, OutOfMemory), &[Seccomp], limits::memory),
+    case("memory", "writes to 208 MiB of memory", Nothing, (ControlGroup, OutOfMemory), &[Seccomp], limits::memory),
 ];

@@ -44,8 +44,8 @@ pub(crate) fn message_queue(_: &Scene) -> Outcome {
     does(libc::SYS_mq_unlink, [super::text(c"farfork")])
 }
 
-/// Allocates 160 MiB, which exceeds the memory limit of the workers in these tests.
+/// Allocates 208 MiB, which exceeds the memory limit of the workers in these tests.
 pub(crate) fn memory(_: &Scene) -> Outcome {
     let access = libc::PROT_READ | libc::PROT_WRITE;
-    memory::map(0, 160 << 20, access, libc::MAP_POPULATE).map(drop)
+    memory::map(0, 208 << 20, access, libc::MAP_POPULATE).map(drop)
 }

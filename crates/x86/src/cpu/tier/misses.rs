@@ -6,6 +6,9 @@ use crate::layout::{Miss, Mode, Position, Site, Stop};
 use crate::sys::memory::Place;
 use crate::sys::native::Start;
 
+/// A fallback is a unit for only a part of one block, so it takes more executions than other code to pay off.
+const FAILURES_PER_THRESHOLD: u32 = 8;
+
 /// A shared lookup that has failed because of its address: its range crossed a page boundary, or was misaligned.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Fallback {
@@ -61,7 +64,7 @@ impl Cpu {
 
         let entry = match tier.fallbacks.entry(key).or_insert(Fallback::Interpreted(0)) {
             Fallback::Translated(entry) => *entry,
-            Fallback::Interpreted(count) if *count < tier.tuning.threshold => {
+            Fallback::Interpreted(count) if *count < FAILURES_PER_THRESHOLD * tier.tuning.threshold => {
                 *count += 1;
                 return None;
             }

@@ -15,6 +15,7 @@
 mod misses;
 mod pages;
 pub(crate) mod shared;
+mod size;
 mod tails;
 mod units;
 
@@ -24,10 +25,11 @@ use std::sync::Arc;
 
 use self::misses::Fallback;
 use self::pages::{Block, CodePages, PageKey, PageNumber};
+use self::size::SizeReport;
 use crate::cpu::code_map::AddressMap;
 use crate::cpu::decode::Wanted;
 use crate::cpu::memory::Access;
-use crate::cpu::{Cpu, Event, Exception};
+use crate::cpu::{BUDGET, Cpu, Event, Exception};
 use crate::cpuid::Model;
 use crate::instructions::rflags;
 use crate::layout::{Link, Mode, Position, SHARED_SLOTS, Site, Slot, Stop};
@@ -55,7 +57,7 @@ impl Tuning {
     /// Translating a block takes about as long as interpreting it ten times, and code that has run a few times runs again.
     pub const DEFAULT: Self = Self { threshold: 5, drop_period: None };
     /// Translates everything, and drops it several times a second. This is slow, and meant for tests.
-    pub const STRESS: Self = Self { threshold: 0, drop_period: Some(10_000) };
+    pub const STRESS: Self = Self { threshold: 0, drop_period: Some(5_000) };
 }
 
 /// A CPU's translated code, and all that it knows about it.
@@ -78,6 +80,7 @@ pub(crate) struct Tier {
     profiles: usize,
     /// State of the generator for [`Tuning::drop_period`].
     random: u64,
+    size_report: Option<SizeReport>,
 }
 
 /// A place at which translated code can be entered.
@@ -119,6 +122,7 @@ impl Tier {
         self.fallbacks = AddressMap::default();
         self.adopted = HashSet::new();
         self.profiles = 0;
+        self.report_size();
     }
 
     /// Like [`Self::clear`], and also stops translating until the guest is busy again.
@@ -161,6 +165,12 @@ impl Tier {
         }
     }
 
+    /// Translated code runs five times as many instructions as the interpreter in the same time. Only a single CPU uses that
+    /// for fewer polls, since others would wait longer for their interrupts to be handled.
+    fn budget(&self) -> i32 {
+        if self.target.is_multiprocessor { BUDGET } else { 5 * BUDGET }
+    }
+
     fn address_of(&self, site: Site) -> u64 {
         self.code.slot(site.slot).wrapping_add(site.offset.into())
     }
@@ -187,14 +197,9 @@ impl Cpu {
             resting_since: None,
             profiles: 0,
             random: self.index as u64,
+            size_report: None,
         }));
         Ok(())
-    }
-
-    /// Returns the number of bytes of code that this CPU has translated and still keeps.
-    #[must_use]
-    pub fn translated_bytes(&self) -> usize {
-        self.tier.as_ref().map_or(0, |tier| tier.code.len())
     }
 
     #[inline(always)]
@@ -212,10 +217,10 @@ impl Cpu {
         }
     }
 
-    /// Whether the next round of the run loop is [`Self::run_tiered`].
-    pub(crate) fn is_tiered(&mut self) -> bool {
-        let Some(tier) = &self.tier else { return false };
-        let Some(since) = tier.resting_since else { return self.translated_mode().is_some() };
+    /// Returns the budget for the next round of the run loop, if that is [`Self::run_tiered`].
+    pub(crate) fn tiered_budget(&mut self) -> Option<i32> {
+        let tier = self.tier.as_ref()?;
+        let Some(since) = tier.resting_since else { return self.translated_mode().map(|_| tier.budget()) };
 
         let now = self.progress();
         if now.executed - since.executed > WAKE_INSTRUCTIONS {
@@ -223,7 +228,7 @@ impl Cpu {
         } else if now.nanoseconds.wrapping_sub(since.nanoseconds) > 1_000_000_000 {
             self.tier().resting_since = Some(now);
         }
-        false
+        None
     }
 
     pub(crate) fn progress(&self) -> Progress {

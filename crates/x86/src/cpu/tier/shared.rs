@@ -181,10 +181,12 @@ fn listed_blocks(logged: &[BlockStart], unit: &Unit) -> Vec<(u16, u64)> {
 }
 
 impl super::Tier {
-    /// Drops all code, and lets `map` map the units of a file of shared code. If it fails, the CPU translates everything itself.
-    pub(crate) fn use_shared(&mut self, map: impl FnOnce(&mut NativeCode) -> bool) {
+    /// Drops all code, and lets `map` map the units of a file of shared code.
+    pub(crate) fn use_shared(&mut self, map: impl FnOnce(&mut NativeCode) -> io::Result<()>) -> io::Result<()> {
         self.clear();
-        self.has_shared = map(&mut self.code);
+        let mapped = map(&mut self.code);
+        self.has_shared = mapped.is_ok();
+        mapped
     }
 
     pub(crate) fn populate_shared(&self) {
@@ -250,6 +252,9 @@ impl Cpu {
         page.shared_blocks = record.blocks;
         page.instructions = detail.instructions;
         page.units = 1;
+
+        // This tells the node that the unit is still in use.
+        self.log_block(key.address() | self.rip & 0xFFF, BlockKind::Translated { mode: key.mode(), is_entry: true });
         Some(())
     }
 

@@ -7,9 +7,9 @@ use super::PageKey;
 use super::pages::{Block, CodePage, PageNumber};
 use super::shared::merge_duplicates;
 use super::tails::may_end_in_next_page;
+use crate::cpu::Cpu;
 use crate::cpu::page_index::line_offsets;
 use crate::cpu::shared::BlockKind;
-use crate::cpu::{BUDGET, Cpu};
 use crate::layout::{PRIVATE_CODE_LEN, Position, SLOT_COUNT, Site, Slot};
 use crate::translator::{self, BlockStart, PAGE_LEN, Request, UNIT_LEN_MAX, Unit};
 
@@ -89,6 +89,7 @@ impl Cpu {
     /// Notes that the budget has run out in a page, and merges the page's units if that has happened often.
     pub(super) fn sample(&mut self, linear: PageKey) {
         let tier = self.tier();
+        let budget = tier.budget();
         let Some(number) = tier.pages.find_mapped(linear) else { return };
         let page = tier.pages.get(number);
         if page.units < 2 {
@@ -96,7 +97,7 @@ impl Cpu {
         }
 
         page.samples += 1;
-        let executed = u64::from(page.samples) * BUDGET as u64;
+        let executed = u64::from(page.samples) * budget as u64;
         if executed >= (u64::from(page.instructions) * MERGE_EXECUTIONS) << page.merges.min(16) && tier.has_room() {
             self.merge_units(number);
         }
@@ -163,6 +164,8 @@ impl Cpu {
 
         let tier = self.tier();
         tier.code.install(&unit);
+        tier.report_size();
+
         let page = tier.pages.get(number);
         if unit.tail_len > page.tail_len {
             page.tail_len = unit.tail_len;
