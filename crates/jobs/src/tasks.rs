@@ -1,6 +1,7 @@
 //! Runs the tasks placed on this node: forks a child machine for each task, runs the task in it, and then kills the child.
 
 mod child;
+mod first_tasks;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -23,6 +24,7 @@ use tenants::accounts::{Accounts, Permit};
 use tokio::sync::{Notify, Semaphore, watch};
 use types::{Epoch, Reason};
 
+use self::first_tasks::{FIRST_TASKS, FirstTasks, Gate};
 use crate::keeper::{Finished, Keeper};
 use crate::outputs::{Attempt, Printed, Record, Store, blocking};
 use crate::payload::Payload;
@@ -55,6 +57,8 @@ pub struct Tasks {
 struct Inner {
     runs: BTreeMap<(JobId, u32), LocalRun>,
     here: HashMap<JobId, JobHere>,
+    /// An entry for each job that has had tasks on this node.
+    gates: HashMap<JobId, Gate>,
     /// Number of tasks that have ended since the last heartbeat.
     ended: u64,
 }
@@ -150,9 +154,28 @@ impl Tasks {
             let spec = Arc::new(state.jobs[&job].spec.clone());
             // Under a quota, each task waits for room by itself.
             let is_limited = state.quota_of(&spec.image.tenant).limits_machines();
-            for batch in assignments.chunks(if is_limited { 1 } else { BATCH }) {
-                tokio::spawn(Arc::clone(self).run(Arc::clone(&spec), batch.to_vec(), is_limited));
-            }
+            let run = |assignments: &[Assignment], gate: &Gate| {
+                let batches = assignments.chunks(if is_limited { 1 } else { BATCH });
+                let run =
+                    |batch: &[Assignment]| Arc::clone(self).run(Arc::clone(&spec), batch.to_vec(), is_limited, gate.clone());
+                batches.map(run).map(tokio::spawn).collect::<Vec<_>>()
+            };
+
+            let first_count = node::cores::scale(FIRST_TASKS);
+            let known_gate = self.lock().gates.get(&job).cloned();
+            let (gate, others) = match known_gate {
+                Some(gate) => (gate, &assignments[..]),
+                None if assignments.len() > first_count && self.host.service().images().shares_code() => {
+                    let (first, others) = assignments.split_at(first_count);
+                    let tasks = first.iter().map(|assignment| assignment.of.task).collect();
+                    let first = FirstTasks { job, image: spec.image.clone(), tasks, forks: run(first, &Gate::open()) };
+                    (Gate::after(Arc::clone(self), first), others)
+                }
+                None => (Gate::open(), &assignments[..]),
+            };
+
+            run(others, &gate);
+            self.lock().gates.insert(job, gate);
         }
     }
 
@@ -241,10 +264,14 @@ impl Tasks {
 
     /// Drops the counters of jobs that no longer exist.
     pub fn tidy(&self, state: &State) {
-        self.lock().here.retain(|job, _| state.jobs.contains_key(job));
+        let mut inner = self.lock();
+        inner.here.retain(|job, _| state.jobs.contains_key(job));
+        inner.gates.retain(|job, _| state.jobs.contains_key(job));
     }
 
-    async fn run(self: Arc<Self>, spec: Arc<JobSpec>, assignments: Vec<Assignment>, is_limited: bool) {
+    async fn run(self: Arc<Self>, spec: Arc<JobSpec>, assignments: Vec<Assignment>, is_limited: bool, gate: Gate) {
+        gate.wait(&assignments).await;
+
         // Fetch the payload and the volumes before taking a fork permit, so that a slow fetch does not block other batches.
         let prepared = match self.payloads.of(&spec).await {
             Ok(payload) => self.settings_of(&payload).await.map(|settings| (payload, settings)),

@@ -81,6 +81,17 @@ pub trait Machines: Send + Sync + 'static {
     /// Prepares spare children in the background, for another fork like this one of a template.
     fn keep_spares(&self, _request: &SpareRequest) {}
 
+    /// Whether children start faster once earlier children of their image have run the same code.
+    fn shares_code(&self) -> bool {
+        false
+    }
+
+    /// Shares the code that an image's children have run so far. Returns whether they have reached much new code since the last
+    /// time.
+    fn share_code(&self, _image: ImageId) -> bool {
+        false
+    }
+
     /// Freezes a running machine into an image of its current state. The machine keeps running.
     ///
     /// # Errors

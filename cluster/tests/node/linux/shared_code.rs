@@ -8,6 +8,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal};
 
 use super::{BASE, PYTHON, fork, in_time, provide, sh};
+use crate::cluster::stage::Cluster;
 use crate::real::family;
 use crate::support::{Node, eventually, ids};
 
@@ -214,4 +215,22 @@ fn translated_code_counts_towards_the_memory_of_its_machine_until_that_is_idle()
     sh(&node, &child, "kill $(cat /dev/shm/busy)");
     in_time("the code is freed", || private_code_bytes(&node) < 1 << 20);
     in_time("the node no longer counts it", || other_bytes() + code_bytes * 3 / 4 < busy_bytes);
+}
+
+#[test]
+fn the_first_tasks_of_a_job_run_ahead_until_their_code_is_shared() {
+    let mut cluster = Cluster::unstarted("first-tasks", 1);
+    cluster.node_args = vec!["--cpu=soft".to_owned(), "--cores=2".to_owned()];
+    let cluster = cluster.joined(1);
+    let node = cluster.node(0);
+    provide(node, BASE);
+
+    // The tasks outlast the wait of the others, and reach no new code while they sleep.
+    let job = node.cli(&["run", BASE.name, "-n", "12", "--quiet", "--", "sh", "-c", &format!("{WORK}; sleep 2")]);
+    assert_eq!(job.code, Some(0), "{job:?}");
+
+    let results = job.out.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap());
+    let mut starts: Vec<u64> = results.map(|result| result["run"]["began_ms"].as_u64().unwrap()).collect();
+    starts.sort_unstable();
+    assert!(starts.len() == 12 && starts[4] >= starts[3] + 200, "{starts:?}");
 }

@@ -292,6 +292,15 @@ impl Machines for KvmEngine {
         spares.into_iter().map(register).collect()
     }
 
+    fn shares_code(&self) -> bool {
+        self.pool.shares_code()
+    }
+
+    fn share_code(&self, image: ImageId) -> bool {
+        let open = self.lock().images.get(&image).and_then(|known| known.open.clone());
+        open.is_some_and(|image| self.pool.share_code(&image))
+    }
+
     fn keep_spares(&self, request: &SpareRequest) {
         // Hold the lock, so that the image is not removed or closed in between.
         let state = self.lock();

@@ -370,6 +370,18 @@ impl Images {
             .ok_or_else(|| NodeError::UnknownImage { id: key.digest.to_string() })
     }
 
+    /// See [`Engine::shares_code`].
+    #[must_use]
+    pub fn shares_code(&self) -> bool {
+        self.engine.shares_code()
+    }
+
+    /// See [`Engine::share_code`].
+    #[must_use]
+    pub fn share_code(&self, key: &ImageKey) -> bool {
+        self.best_copy(&key.tenant, key.digest).is_some_and(|image| self.engine.share_code(image.facts.id))
+    }
+
     /// Returns a template's image, loading and hashing it if necessary.
     ///
     /// # Errors
