@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! a child logs the blocks that it lacks ──▶ the pool keeps those that are in the image ──▶ a worker without a guest decodes and
-//! translates them into a memfd ──▶ the pool seals it ──▶ later children map it, and a few of them log what is still missing
+//! translates them into a memfd ──▶ the pool seals it ──▶ later children map it, and log what is still missing
 //! ```
 //!
 //! A child contributes only addresses, so no byte from one child reaches another. Logs are read only once their image has been
@@ -19,7 +19,6 @@ use types::ImageId;
 use x86::SHARED_CODE_FILE_LEN;
 
 use super::block_logs::{Log, READ_INTERVAL};
-use super::machine::Jailed;
 use super::shared_blocks::{Blocks, Demand, NEW_BLOCKS_MIN, keep_present, pages_max};
 use super::worker::Worker;
 use super::{Inner, PoolError, spawn};
@@ -62,7 +61,7 @@ struct Entry {
     /// Number of children that have been forked to log for this image.
     children: u64,
     logs: Vec<Arc<Log>>,
-    /// The time before which no further child gets a log.
+    /// The time before which the log of no further child is read.
     next_log: Instant,
     /// Whether a call of [`update`] has taken the demand.
     is_reading: bool,
@@ -231,15 +230,10 @@ pub(super) fn send_code(inner: &Inner, worker: &Worker, image: &Image) -> Result
     worker.send(&ToWorker::SharedCode, &[code.file.as_fd()])
 }
 
-impl Jailed {
-    /// Whether a child that was forked now would get newer shared code than this one has.
-    #[must_use]
-    pub fn has_outdated_code(&self) -> bool {
-        let Some(image) = self.image() else { return false };
-        let current = self.inner.code.state.lock().use_code(&image);
-        let own = self.worker.code_users.lock().clone();
-        current.is_some_and(|current| own.is_none_or(|own| !Arc::ptr_eq(&own, &current.blocks.users)))
-    }
+/// Whether a child of `image` that was forked now would get newer shared code than this worker has.
+pub(super) fn is_outdated(inner: &Inner, worker: &Worker, image: &Image) -> bool {
+    let Some(current) = inner.code.state.lock().use_code(image) else { return false };
+    worker.code_users.lock().as_ref().is_none_or(|own| !Arc::ptr_eq(own, &current.blocks.users))
 }
 
 /// Gives a log to a shell that is being prepared, since it cannot map one later. Its fork decides whether the log is read.

@@ -289,6 +289,12 @@ impl Jailed {
         }
     }
 
+    /// Whether a child that was forked now would get newer shared code than this one has.
+    #[must_use]
+    pub fn has_outdated_code(&self) -> bool {
+        self.image().is_some_and(|image| super::code::is_outdated(&self.inner, &self.worker, &image))
+    }
+
     /// Number of page faults on memory that had not been fetched from another host yet.
     #[must_use]
     pub fn faults(&self) -> u64 {
