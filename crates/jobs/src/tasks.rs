@@ -262,7 +262,7 @@ impl Tasks {
         inner.runs.clear();
     }
 
-    /// Drops the counters of jobs that no longer exist.
+    /// Drops the counters and gates of jobs that no longer exist.
     pub fn tidy(&self, state: &State) {
         let mut inner = self.lock();
         inner.here.retain(|job, _| state.jobs.contains_key(job));

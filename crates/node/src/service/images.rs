@@ -370,13 +370,13 @@ impl Images {
             .ok_or_else(|| NodeError::UnknownImage { id: key.digest.to_string() })
     }
 
-    /// See [`Engine::shares_code`].
+    /// Returns whether the children of an image share decoded and translated code on this node.
     #[must_use]
     pub fn shares_code(&self) -> bool {
         self.engine.shares_code()
     }
 
-    /// See [`Engine::share_code`].
+    /// Shares the code that an image's children have run so far. Returns whether much of it was new.
     #[must_use]
     pub fn share_code(&self, key: &ImageKey) -> bool {
         self.best_copy(&key.tenant, key.digest).is_some_and(|image| self.engine.share_code(image.facts.id))

@@ -38,7 +38,7 @@ pub(super) struct Blocks {
     pub(super) users: Arc<()>,
 }
 
-/// What an image's children have logged since its code was decoded.
+/// The blocks that an image's shared code lacks, and the last use of each of its pages.
 #[derive(Debug, Default)]
 pub(super) struct Demand {
     /// Blocks that the code lacks, in the order of their first execution.

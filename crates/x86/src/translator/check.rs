@@ -415,6 +415,7 @@ fn result_of(instruction: &Instruction, state: &State, mode: Mode) -> Known {
     if instruction.op_count() < 2 || instruction.op0_kind() != OpKind::Register {
         return Known::Nothing;
     }
+    // This fails only if the last operand is not an immediate.
     let immediate = instruction.try_immediate(instruction.op_count() - 1).ok();
     let is_in_context = instruction.op1_kind() == OpKind::Memory && instruction.memory_base() == Register::RSP;
     let offset = is_in_context.then_some(instruction.memory_displacement64() as i32);
