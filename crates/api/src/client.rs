@@ -2,6 +2,7 @@
 
 mod builds;
 mod history;
+mod networks;
 mod path;
 mod push;
 mod raw;

@@ -127,10 +127,18 @@ pub enum ErrorCode {
     ///
     /// The header `Allow` lists its methods.
     MethodNotAllowed,
-    /// A machine, image, template, volume or node with this name already exists.
+    /// A machine, image, template, volume, network or node with this name already exists.
     ///
     /// Choose another name, or remove the existing one.
     NameTaken,
+    /// Connected machines run on one node, and other members of the machine's private networks run on a different one.
+    ///
+    /// Leave the choice of the node to the cluster. `farfork network ls` shows where members run.
+    NetworkElsewhere,
+    /// The private network has running or paused members.
+    ///
+    /// Remove them first; `farfork network ls` lists them.
+    NetworkInUse,
     /// The state that a diff or merge starts from no longer exists, or the machines have no common ancestor.
     ///
     /// Name a checkpoint or template to start from: `farfork diff OLD NEW`, or `farfork merge --base OLD`.
@@ -145,7 +153,7 @@ pub enum ErrorCode {
     NoCluster,
     /// The request needs a guest network, and this node has none.
     ///
-    /// Start the node with `--guest-network`.
+    /// Start the node with `--guest-router`, or with `--guest-network`.
     NoGuestNetwork,
     /// This build of farfork cannot take part in a network of nodes.
     ///
@@ -280,6 +288,10 @@ pub enum ErrorCode {
     ///
     /// `farfork ls --all` lists machines, including those that have exited.
     UnknownMachine,
+    /// There is no private network with this name.
+    ///
+    /// `farfork network ls` lists networks; `farfork network create` creates one.
+    UnknownNetwork,
     /// There is no node with this name or ID.
     ///
     /// `farfork node ls` and `farfork trust ls` list nodes.

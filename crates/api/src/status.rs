@@ -31,6 +31,7 @@ pub fn status(code: ErrorCode) -> StatusCode {
         | Code::UnknownImage
         | Code::UnknownJob
         | Code::UnknownMachine
+        | Code::UnknownNetwork
         | Code::UnknownNode
         | Code::UnknownRoute
         | Code::UnknownSecret
@@ -42,6 +43,8 @@ pub fn status(code: ErrorCode) -> StatusCode {
         | Code::AuthoritySealed
         | Code::Ended
         | Code::NameTaken
+        | Code::NetworkElsewhere
+        | Code::NetworkInUse
         | Code::NoAncestor
         | Code::NoCluster
         | Code::NoGuestNetwork

@@ -226,8 +226,11 @@ pub struct Child {
     /// Time from the start of the fork until the guest had its own identity and was ready, in microseconds. Only for Linux
     /// guests.
     pub ready_us: Option<u64>,
-    /// Address of the child in the guest network, if the request set `network`.
+    /// Address of the child in the guest network, if it has a network. Only with taps can its host reach this address.
     pub address: Option<String>,
+    /// Address of the child on its private networks, if it has joined any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub private_address: Option<String>,
     /// Ports of the child that its node has published.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub published: Vec<PublishedPort>,

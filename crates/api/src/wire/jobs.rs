@@ -90,7 +90,7 @@ pub struct JobRequest {
     /// only on nodes that have a guest network, and the job is refused if there is none.
     #[serde(default, skip_serializing_if = "is_false")]
     pub network: bool,
-    /// Restrictions on each child's internet access. Needs `network`, and a node with `--guest-nat`.
+    /// Restrictions on each child's internet access. Needs `network`, and a node with `--guest-router` or `--guest-nat`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress: Option<Egress>,
     /// For each task, the number that it sees in `{index}`, `FARFORK_TASK` and `INDEX`, if this job is part of a larger run. By

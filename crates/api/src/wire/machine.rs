@@ -73,6 +73,12 @@ pub struct Machine {
     /// Volumes that the machine has mounted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<super::VolumeMount>,
+    /// Private networks that the machine has joined.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub networks: Vec<super::NetworkJoin>,
+    /// Address of the machine on its private networks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub private_address: Option<String>,
     /// Report that the guest sent once it had its own identity. Only for Linux guests.
     pub ready: Option<Ready>,
     /// Share of the machine's image that is resident on its node, in percent; 100 only once the image is fully resident

@@ -14,6 +14,7 @@ mod history;
 mod jobs;
 mod lifecycle;
 mod machine;
+mod network;
 mod programs;
 mod purpose;
 mod push;
@@ -50,6 +51,7 @@ pub use jobs::{
 };
 pub use lifecycle::Lifecycle;
 pub use machine::{EndedBecause, LifetimeRequest, Listed, Machine, MachineAnswer, MachinesAnswer, MachinesQuery, State};
+pub use network::{CreateNetworkRequest, Network, NetworkJoin, NetworkMember, NetworksAnswer};
 pub use programs::{
     DirectoryAnswer, Encoding, EvalAnswer, EvalRequest, ExecAnswer, ExecRequest, FileEntry, FileQuery, OutputEvent,
     TerminalControl, TerminalQuery,

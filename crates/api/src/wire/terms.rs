@@ -21,8 +21,9 @@ pub struct Terms {
     pub lifetime_ms: Option<u64>,
     /// Action when the lifetime expires; `kill` by default.
     pub at_end: AtEnd,
-    /// Restrictions on each machine's internet access. With `network` this needs a node with `--guest-nat`. Without `network`,
-    /// machines that have a network interface are connected on such nodes, and others run without a network.
+    /// Restrictions on each machine's internet access. With `network` this needs a node with `--guest-router` or
+    /// `--guest-nat`. Without `network`, machines that have a network interface are connected on such nodes, and others run
+    /// without a network.
     pub egress: Option<Egress>,
     /// Ports of each machine to publish on its node, as `[ADDRESS:]HOST_PORT:PORT`; at most 16. The address is 127.0.0.1 by
     /// default, and host port 0 picks a free port. Only for admins of all tenants.
@@ -33,6 +34,10 @@ pub struct Terms {
     /// Volumes to mount; at most 8, including those that the machines inherit. Needs a cluster.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<super::VolumeMount>,
+    /// Private networks to join; at most 8. The machines run on the node of the other members, and have internet access unless
+    /// all these networks are internal and the request does not set `network`. Needs a cluster, and is not allowed in a branch.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub networks: Vec<super::NetworkJoin>,
 }
 
 /// Limits on how fast a machine may use its host. A machine that reaches one is slowed down.
