@@ -7,7 +7,7 @@ use clap::Args;
 use super::error::CliError;
 use super::first_command::FirstCommand;
 use super::fork::{Shown, finish};
-use super::lifetime::TermsArguments;
+use super::lifetime::{CONNECTED, TermsArguments};
 use super::names::{self, node_or_address};
 use super::progress::Progress;
 use super::{Context, size};
@@ -17,7 +17,7 @@ use api::wire::BranchRequest;
 /// Copy a running machine with its memory, processes and files; it keeps running
 ///
 /// Children inherit the machine's limits and its allow and deny lists; a flag changes only what it names. They have a network
-/// only with --network.
+/// only with --network, and join no private network.
 #[derive(Debug, Args)]
 #[command(
     override_usage = "farfork branch [OPTIONS] <MACHINE> [-- <PROGRAM>...]",
@@ -27,6 +27,7 @@ Examples:
   farfork branch a -n 10 --memory-limit 16MiB
   farfork branch a --on node-2 -- make test"
 )]
+#[command(group(clap::ArgGroup::new(CONNECTED).arg("network")))]
 pub struct Arguments {
     /// Name or ID of the machine
     #[arg(value_name = "MACHINE", value_parser = names::machine, required_unless_present = "program")]

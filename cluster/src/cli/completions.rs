@@ -19,7 +19,7 @@ const VARIABLE: &str = "FARFORK_COMPLETE";
 /// Timeout for the node's lists, during which the user's shell waits.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Print the script that completes subcommands, flags, machines and templates in a shell
+/// Print the script that completes subcommands, flags, machines, templates and networks in a shell
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -50,6 +50,10 @@ pub(super) fn respond() {
 fn with_candidates(command: Command) -> Command {
     let offer = |argument: Arg| {
         let value = argument.get_value_names().and_then(<[_]>::first).map_or(argument.get_id().as_str(), |name| name.as_str());
+        if value == "NETWORK" {
+            return argument.add(ArgValueCandidates::new(|| networks().unwrap_or_default()));
+        }
+
         let is_side = ["A", "B", "CHILD", "PARENT", "child"].contains(&value);
         let (has_machines, has_templates) = (is_side || value.contains("MACHINE"), value.contains("TEMPLATE"));
         if !has_machines && !has_templates {
@@ -84,6 +88,15 @@ fn candidates(has_machines: bool, has_templates: bool) -> Option<Vec<CompletionC
     names.sort_unstable();
     names.dedup();
     Some(names.into_iter().filter(|name| types::FullName::parse(name).is_ok()).map(CompletionCandidate::new).collect())
+}
+
+fn networks() -> Option<Vec<CompletionCandidate>> {
+    let client = Client::new(super::target(&typed_options()).ok()?);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
+    let answer = runtime.block_on(async { tokio::time::timeout(TIMEOUT, client.networks()).await }).ok()?.ok()?;
+
+    let names = answer.value.networks.into_iter().map(|network| network.name);
+    Some(names.filter(|name| types::FullName::parse(name).is_ok()).map(CompletionCandidate::new).collect())
 }
 
 /// Returns the socket or context on the command line that is being completed, or else in the environment.

@@ -10,7 +10,7 @@ use types::{Digest, FullName, Tenant};
 use super::builds::{self, Sizes, Verbosity};
 use super::error::CliError;
 use super::first_command::{self, FirstCommand};
-use super::lifetime::TermsArguments;
+use super::lifetime::{CONNECTED, TermsArguments, joins};
 use super::names::{full_name, id_digest_or_name, id_or_digest, node_or_address};
 use super::node_names::NodeNames;
 use super::output::{Output, ids, or_dash, printable, short, table_of, time, unless_closed};
@@ -54,10 +54,12 @@ Examples:
   farfork fork python --label owner=ci --lifetime 30m  # labelled, and killed after 30 minutes
   farfork fork web -p 8080:80 -e MODE=test             # http://127.0.0.1:8080 on its node
   farfork fork python -n 8 --on node-2 --network       # on that node, each with an address
+  farfork fork web --join shop --alias api             # on a private network, as `api`
   farfork fork --guest probe -n 100 --verify           # a test program without a kernel
   farfork fork a3d9e37c -n 8 --on node-b.example:7117  # on a trusted node outside the cluster"
 )]
 #[command(group(clap::ArgGroup::new("source").required(true).multiple(true).args(["guest", "image", "from", "program"])))]
+#[command(group(clap::ArgGroup::new(CONNECTED).multiple(true).args(["network", "join"])))]
 pub struct Arguments {
     /// A template, docker://IMAGE, a running machine, a checkpoint's ID, or an image's ID or digest. If a template and a machine
     /// have the same name, it is the template
@@ -99,6 +101,12 @@ pub struct Arguments {
     /// Connect each child to the node's guest network
     #[arg(long, conflicts_with = "guest")]
     network: bool,
+    /// Join this private network (`farfork network`), which also gives internet access unless it is internal; may be repeated
+    #[arg(long, value_name = "NETWORK", value_parser = full_name, conflicts_with = "guest")]
+    join: Vec<String>,
+    /// Additional DNS name of the children on all networks that they join; may be repeated
+    #[arg(long, value_name = "NAME", requires = "join", conflicts_with = "guest")]
+    alias: Vec<String>,
     /// Also show the time until each child's first VM exit, split into the stages of the fork
     #[arg(long)]
     timings: bool,
@@ -168,6 +176,8 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         limit,
         verify,
         network,
+        join,
+        alias,
         timings,
         wait,
         quiet,
@@ -179,6 +189,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     }
     let (tenant, began) = (tenant.map(String::from), Instant::now());
     let (name, env, mut terms) = (terms.name.clone(), terms.variables(), terms.into_terms());
+    terms.networks = joins(&join, &alias);
     let given = image.clone().filter(|given| id_or_digest(given).is_err());
     let from = match (guest, origin(image, from, on.is_some())?) {
         (Some(guest), _) => ForkSource::Guest(guest),
@@ -425,7 +436,8 @@ fn children_table(report: &ForkAnswer, nodes: &NodeNames, timings: bool) -> Stri
         };
         // A guest without an agent is ready as soon as it runs.
         let ready_us = child.ready_us.or(child.stages_us.first_exit_seen.then_some(child.first_us));
-        let mut row = vec![short(child.id.as_uuid()), node, or_dash(ready_us.map(time)), or_dash(child.address.clone())];
+        let address = child.private_address.as_ref().or(child.address.as_ref());
+        let mut row = vec![short(child.id.as_uuid()), node, or_dash(ready_us.map(time)), or_dash(address.cloned())];
         row.extend(child.name.clone());
         if timings {
             let shell = if child.had_shell { "ready" } else { "built" };
@@ -507,5 +519,11 @@ mod tests {
     fn restore_time_is_never_shown_as_first_exit() {
         let stages = json!({"shell": 1, "send": 2, "map": 3, "restore": 771, "run": 0, "first_exit_seen": false});
         assert_eq!(printed(&json!({"stages_us": stages}), true)[1], "0000beef local - - unseen 1+2+3+771+? ready");
+    }
+
+    #[test]
+    fn member_of_a_network_is_shown_with_its_private_address() {
+        let member = json!({"address": "10.90.0.2", "private_address": "10.240.0.2"});
+        assert_eq!(printed(&member, false)[1], "0000beef local 777 us 10.240.0.2");
     }
 }

@@ -30,6 +30,7 @@ const SUBCOMMANDS: &[(&[&str], &str)] = &[
     ),
     (&["stats"], "`farfork top` watches the cluster; `farfork show MACHINE` has a machine's usage"),
     (&["port"], "`farfork ls` shows published ports; `farfork forward` forwards one"),
+    (&["networks", "net"], "`farfork network ls` lists private networks; `farfork fork --join NETWORK` joins one"),
     (&["info", "nodes"], "`farfork node ls` lists nodes; `farfork doctor` checks this host"),
     (&["version"], "`farfork --version` prints the version"),
     (&["login"], "farfork uses the credentials of `docker login`; `farfork context add` connects to a cluster"),
@@ -47,7 +48,12 @@ const FLAGS: &[(&[&str], &str)] = &[
     (&["-d", "--detach"], "omit it: the machines keep running in the background"),
     (&["-m"], "--ram sets the RAM"),
     (&["--cpus"], "--vcpus sets the number of CPUs, and --cpu-limit limits their time"),
-    (&["--net"], "--network connects the machine; it takes no value"),
+    (&["--net"], "--network connects the machine, and takes no value; --join NETWORK joins a private network"),
+    (
+        &["--network-alias", "--net-alias", "--link"],
+        "members of a network (--join NETWORK) find one another by name and --alias",
+    ),
+    (&["--join", "--alias"], "a branch joins no private network; `farfork fork TEMPLATE --join NETWORK` starts a member"),
     (&["--mount"], "-v NAME:/PATH mounts a volume"),
     (&["--env-file"], "-e NAME=VALUE sets a variable"),
     (&["--entrypoint"], "name the program after the image; the image's ENTRYPOINT is not put in front of it"),
@@ -169,6 +175,8 @@ mod tests {
             ("stop a", "farfork pause"),
             ("--output json images", "template ls"),
             ("fork py -it", "run -it"),
+            ("fork py --network-alias db", "--join NETWORK"),
+            ("branch a --join shop", "joins no private network"),
             ("logs --tail 5 a", "into `tail`"),
         ] {
             let error = Arguments::command().try_get_matches_from(words(line)).unwrap_err();

@@ -12,7 +12,10 @@ use super::names::{self, new_machine};
 use super::output::shown_as;
 use super::rates::RateArguments;
 use super::{Context, size};
-use api::wire::{AtEnd, Egress, LifetimeRequest, Machine, Terms, VolumeMount};
+use api::wire::{AtEnd, Egress, LifetimeRequest, Machine, NetworkJoin, Terms, VolumeMount};
+
+/// ID of the group of flags that give machines a network. Each subcommand with [`TermsArguments`] defines it.
+pub(super) const CONNECTED: &str = "connected";
 
 /// Name, variables, labels, lifetime and network rules of new machines.
 #[derive(Debug, Args)]
@@ -34,10 +37,10 @@ pub struct TermsArguments {
     at_end: AtEnd,
     /// Allow children to reach this address, range or host name, even if it is denied. Without --deny, everything else is
     /// denied. May be repeated
-    #[arg(long, value_name = "RANGE|NAME", requires = "network", value_delimiter = ',')]
+    #[arg(long, value_name = "RANGE|NAME", requires = CONNECTED, value_delimiter = ',')]
     allow: Vec<String>,
     /// Deny children access to this address or range; 0.0.0.0/0 is all. May be repeated
-    #[arg(long, value_name = "RANGE", requires = "network", value_delimiter = ',')]
+    #[arg(long, value_name = "RANGE", requires = CONNECTED, value_delimiter = ',')]
     deny: Vec<String>,
     /// Publish a port of the child on its node, at 127.0.0.1 unless an address is given; host port 0 picks a free port. May be
     /// repeated
@@ -66,6 +69,7 @@ impl TermsArguments {
             publish,
             rate_limits: rates.limits(),
             volumes: volume,
+            networks: Vec::new(),
         }
     }
 }
@@ -76,6 +80,11 @@ pub(super) fn egress(allow: Vec<String>, mut deny: Vec<String>) -> Option<Egress
         deny.push(Egress::ALL.to_owned());
     }
     (!deny.is_empty()).then_some(Egress { allow, deny, ..Egress::default() })
+}
+
+/// Returns the memberships in these networks, each with all the aliases.
+pub(super) fn joins(networks: &[String], aliases: &[String]) -> Vec<NetworkJoin> {
+    networks.iter().map(|name| NetworkJoin { name: name.clone(), aliases: aliases.to_vec() }).collect()
 }
 
 pub(super) fn secrets(variables: &[(String, String)]) -> BTreeMap<String, Secret> {

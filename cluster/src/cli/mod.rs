@@ -53,6 +53,7 @@ pub mod mcp;
 #[cfg(feature = "node")]
 mod member;
 mod names;
+pub mod network;
 #[cfg(feature = "node")]
 pub mod node;
 mod node_names;
@@ -192,6 +193,7 @@ enum Command {
     Template(template::Arguments),
     Image(image::Arguments),
     Volume(volume::Arguments),
+    Network(network::Arguments),
     Store(store::Arguments),
     #[cfg(feature = "node")]
     Backup(backup::Arguments),
@@ -219,6 +221,10 @@ enum Command {
     #[command(hide = true)]
     #[cfg(feature = "node")]
     Zygote,
+    /// Internal: the jailed process that routes the packets of a node's guests
+    #[command(hide = true)]
+    #[cfg(feature = "node")]
+    Router,
     /// Internal: the jailed process in which a node downloads and unpacks images
     #[command(hide = true, name = rootfs::helper::SUBCOMMAND)]
     #[cfg(feature = "node")]
@@ -301,6 +307,8 @@ fn dispatch(command: Command, global: &Global) -> Outcome {
         #[cfg(feature = "node")]
         Command::Zygote => Ok(vm::worker::zygote::main()),
         #[cfg(feature = "node")]
+        Command::Router => Ok(::node::guest_network::router_main()),
+        #[cfg(feature = "node")]
         Command::ImageHelper => Ok(rootfs::helper::main()),
         Command::Exec(arguments) => Ok(session()?.run_for_guest(async |context| exec::run(arguments, context).await)),
         Command::Eval(arguments) => Ok(session()?.run_for_guest(async |context| eval::run(arguments, context).await)),
@@ -358,6 +366,7 @@ fn dispatch(command: Command, global: &Global) -> Outcome {
         Command::Template(arguments) => session()?.run(async |context| template::run(arguments, context).await),
         Command::Image(arguments) => session()?.run(async |context| image::run(arguments, context).await),
         Command::Volume(arguments) => session()?.run(async |context| volume::run(arguments, context).await),
+        Command::Network(arguments) => session()?.run(async |context| network::run(arguments, context).await),
         Command::Store(arguments) => session()?.run(async |context| store::run(arguments, context).await),
         Command::Trust(arguments) => session()?.run(async |context| trust::run(arguments, context).await),
         Command::User(arguments) => session()?.run(async |context| user::run(arguments, context).await),
@@ -490,5 +499,27 @@ mod tests {
             command.get_subcommands().filter(|command| !command.is_hide_set()).for_each(check);
         }
         check(&Arguments::command());
+    }
+
+    #[test]
+    fn only_fork_and_run_join_networks() {
+        let is_valid = |line: &str| Arguments::try_parse_from(line.split(' ')).is_ok();
+        for line in [
+            "farfork fork py --join a --join b --alias db --allow pypi.org",
+            "farfork fork py --join a --network --deny 192.0.2.0/24",
+            "farfork branch a --network --allow pypi.org",
+            "farfork run -d py --join a --alias db",
+        ] {
+            assert!(is_valid(line), "{line}");
+        }
+        for line in [
+            "farfork fork py --alias db",
+            "farfork fork py --allow pypi.org",
+            "farfork fork --guest probe --join a",
+            "farfork branch a --join a",
+            "farfork branch a --allow pypi.org",
+        ] {
+            assert!(!is_valid(line), "{line}");
+        }
     }
 }

@@ -6,13 +6,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use ::node::cpu::{SoftwareModel, TranslatorMode};
-use ::node::guest::network::{GuestNetwork, GuestNetworkError};
-use ::node::nat::{Ipv4Net, NatSettings};
+use ::node::guest_network::{GuestRange, GuestRangeError, GuestSettings, HostService, HttpProxy, Ipv4Net, PolicySettings};
 use ::node::{NetworkSettings, NodeAddress, StorageSettings};
-use clap::{Args, ValueEnum};
+use clap::{ArgGroup, Args, ValueEnum};
 use control::Timing;
 use hyper::http::uri::Authority;
 use server::daemon::{self, CertificateFiles, GatewaySettings, HttpsSettings, LogFormat, Settings, StartError};
+use types::Secret;
 
 use super::cpu::CpuArguments;
 use super::error::{CliError, CommandError};
@@ -41,10 +41,14 @@ Examples:
   farfork node --socket /tmp/ff.sock --data /tmp/ff-data --log json
   farfork node --allow-uid 1000
   farfork node --cpu soft                                          # its images run on every x86-64 host
-  farfork node --guest-network 10.90.0.0/16                        # machines may have a network
+  farfork node --guest-router                                      # machines may use the internet; needs no root
+  farfork node --guest-router --guest-open-host 127.0.0.1:5432     # and this port, at host.farfork.internal
+  farfork node --guest-router --guest-proxy http://proxy.example:3128
+  farfork node --guest-network 10.90.0.0/16 --guest-nat            # each machine has a tap on this host
   farfork node --listen 192.0.2.7:7117                             # others may fork from and to this node
   farfork node --listen 0.0.0.0:7117 --advertise node-7.example:7117"
 )]
+#[command(group(ArgGroup::new("guest_policy").args(["guest_nat", "guest_router"])))]
 pub struct Arguments {
     #[command(subcommand)]
     pub(super) command: Option<nodes::Command>,
@@ -87,19 +91,31 @@ pub struct Arguments {
     host_image_memory: Option<u64>,
     /// IPv4 range for machines that are forked with --network, each of which uses four addresses. Needs CAP_NET_ADMIN
     #[arg(long, env = "FARFORK_GUEST_NETWORK", value_name = "RANGE", value_parser = guest_network)]
-    guest_network: Option<GuestNetwork>,
+    guest_network: Option<GuestRange>,
     /// Give machines internet access with DNS, and isolate them from one another, this host and private networks. Needs nftables
     #[arg(long, requires = "guest_network")]
     guest_nat: bool,
-    /// Private IPv4 range that machines may reach despite that isolation; may be repeated
-    #[arg(long, value_name = "RANGE", requires = "guest_nat")]
+    /// Give machines internet access with DNS and the same isolation, through a router in user space. Needs no root, and changes nothing on this host
+    #[arg(long, conflicts_with = "guest_network")]
+    guest_router: bool,
+    /// Private IPv4 range that machines may reach despite that isolation; it never opens this host. May be repeated
+    #[arg(long, value_name = "RANGE", requires = "guest_policy")]
     guest_open: Vec<Ipv4Net>,
+    /// Address of this host, or one TCP and UDP port of it, that machines may reach. They reach 127.0.0.1 as host.farfork.internal. May be repeated
+    #[arg(long, value_name = "ADDRESS[:PORT]", requires = "guest_policy")]
+    guest_open_host: Vec<HostService>,
     /// Additional IPv4 range that machines may not reach; may be repeated
-    #[arg(long, value_name = "RANGE", requires = "guest_nat")]
+    #[arg(long, value_name = "RANGE", requires = "guest_policy")]
     guest_close: Vec<Ipv4Net>,
     /// DNS server for machines; may be repeated [default: those of this host]
-    #[arg(long, value_name = "ADDRESS:PORT", requires = "guest_nat")]
+    #[arg(long, value_name = "ADDRESS:PORT", requires = "guest_policy")]
     guest_dns: Vec<SocketAddr>,
+    /// Send machines' TCP connections to the internet through this HTTP proxy, `http://[USER:PASSWORD@]HOST[:PORT]`. Needs --guest-router. Give a password in the variable, because other users can read a command line
+    #[arg(long, env = "FARFORK_GUEST_PROXY", hide_env_values = true, value_name = "URL")]
+    guest_proxy: Option<Secret>,
+    /// Send the proxy host names instead of addresses, for proxies that filter by name. The proxy must then refuse internal addresses itself
+    #[arg(long)]
+    guest_proxy_by_name: bool,
     /// Let the builds of all users pull images and ADD URLs from private and loopback addresses [default: only admins of all tenants]
     #[arg(long, env = "FARFORK_BUILD_PRIVATE_ADDRESSES")]
     build_private_addresses: bool,
@@ -268,12 +284,22 @@ fn suspect_after(text: &str) -> Result<Timing, String> {
     Timing::suspecting_after(silence).map_err(|error| error.to_string())
 }
 
-fn guest_network(text: &str) -> Result<GuestNetwork, String> {
-    text.parse().map_err(|error: GuestNetworkError| format!("{error}: {}", error.remedy()))
+fn guest_network(text: &str) -> Result<GuestRange, String> {
+    text.parse().map_err(|error: GuestRangeError| format!("{error}: {}", error.remedy()))
 }
 
 pub(crate) fn run(arguments: &Arguments, socket: Option<PathBuf>) -> Result<ExitCode, CliError> {
-    daemon::run(&arguments.settings(socket)?)?;
+    let settings = arguments.settings(socket)?;
+
+    // The daemon has not set up its log yet.
+    if let Some(warning) = arguments.loopback_warning() {
+        match arguments.log {
+            Log::Text => stderr_line!("warning: {warning}"),
+            Log::Json => stderr_line!("{}", serde_json::json!({ "level": "WARN", "fields": { "message": warning } })),
+        }
+    }
+
+    daemon::run(&settings)?;
     Ok(types::ExitCode::Ok.into())
 }
 
@@ -308,7 +334,7 @@ impl Arguments {
             },
             allowed_uids: self.allow_uid.clone(),
             default_cpu_model: self.default_cpu_model,
-            network: self.network_settings(),
+            network: self.network_settings()?,
             storage: StorageSettings {
                 store_limit_bytes: storage.store_limit,
                 machine_disk_bytes: storage.machine_disk,
@@ -354,21 +380,117 @@ impl Arguments {
         })
     }
 
-    fn network_settings(&self) -> NetworkSettings {
-        NetworkSettings {
+    fn network_settings(&self) -> Result<NetworkSettings, CliError> {
+        Ok(NetworkSettings {
             listen: self.listen,
             advertise: self.advertise.clone(),
-            guests: self.guest_network,
-            nat: self.guest_nat.then(|| NatSettings {
-                opened: self.guest_open.clone(),
-                closed: self.guest_close.clone(),
-                name_servers: self.guest_dns.clone(),
-            }),
+            guests: self.guest_settings()?,
             page_deadline: self.page_deadline,
             host_image_bytes: self.host_image_memory,
             streams: !self.no_stream,
             replays: !self.no_replay,
             has_one_connection: self.one_connection,
+        })
+    }
+
+    fn guest_settings(&self) -> Result<Option<GuestSettings>, CliError> {
+        let proxy = self.proxy()?;
+        let policy = PolicySettings {
+            opened: self.guest_open.clone(),
+            closed: self.guest_close.clone(),
+            opened_on_host: self.guest_open_host.clone(),
+            name_servers: self.guest_dns.clone(),
+        };
+
+        Ok(match self.guest_network {
+            Some(range) if self.guest_nat => Some(GuestSettings::Nat(range, policy)),
+            Some(range) => Some(GuestSettings::Taps(range)),
+            None if self.guest_router => Some(GuestSettings::Router(policy, proxy)),
+            None => None,
+        })
+    }
+
+    /// Parses `--guest-proxy`. clap would quote the URL in its errors, and waives a required flag that conflicts with a given one.
+    fn proxy(&self) -> Result<Option<HttpProxy>, CliError> {
+        let usage = |message: &str, remedy: &str| CliError::Usage { message: message.to_owned(), remedy: remedy.to_owned() };
+
+        let Some(url) = self.guest_proxy.as_ref().filter(|url| !url.expose().is_empty()) else {
+            if self.guest_proxy_by_name {
+                return Err(usage("--guest-proxy-by-name needs a proxy", "add --guest-proxy URL, or set FARFORK_GUEST_PROXY"));
+            }
+            return Ok(None);
+        };
+        if !self.guest_router {
+            let remedy = "use --guest-router, or omit --guest-proxy and unset FARFORK_GUEST_PROXY";
+            return Err(usage("a proxy for guests needs --guest-router", remedy));
         }
+
+        match HttpProxy::parse(url.expose(), self.guest_proxy_by_name) {
+            Ok(proxy) => Ok(Some(proxy)),
+            Err(why) => Err(usage(&format!("invalid --guest-proxy: {why}"), "write it as http://[USER:PASSWORD@]HOST[:PORT]")),
+        }
+    }
+
+    fn loopback_warning(&self) -> Option<String> {
+        let range = self.guest_open.iter().find(|range| range.network().is_loopback())?;
+        Some(format!("--guest-open {range} does not open this host's loopback; use --guest-open-host 127.0.0.1[:PORT]"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::FromArgMatches;
+
+    use super::*;
+
+    fn parse(line: &str) -> Result<Arguments, clap::Error> {
+        let command = Arguments::augment_args(clap::Command::new("node").no_binary_name(true));
+        Arguments::from_arg_matches(&command.try_get_matches_from(line.split_whitespace())?)
+    }
+
+    fn guests(line: &str) -> Result<Option<GuestSettings>, String> {
+        let arguments = parse(line).map_err(|error| error.to_string())?;
+        arguments.guest_settings().map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn guest_flags_select_taps_nat_or_the_router() {
+        assert!(matches!(guests(""), Ok(None)));
+        assert!(matches!(guests("--guest-network 10.90.0.0/16"), Ok(Some(GuestSettings::Taps(_)))));
+
+        let nat = guests("--guest-network 10.90.0.0/16 --guest-nat --guest-open-host 127.0.0.1:80");
+        assert!(matches!(nat, Ok(Some(GuestSettings::Nat(_, policy))) if policy.opened_on_host.len() == 1));
+
+        let router = guests("--guest-router --guest-open 10.0.0.0/8 --guest-proxy http://192.0.2.1:3128");
+        assert!(matches!(router, Ok(Some(GuestSettings::Router(policy, Some(_)))) if policy.opened.len() == 1));
+    }
+
+    #[test]
+    fn guest_flags_that_would_have_no_effect_are_refused() {
+        for line in [
+            "--guest-router --guest-network 10.90.0.0/16",
+            "--guest-router --guest-nat",
+            "--guest-open 10.0.0.0/8",
+            "--guest-network 10.90.0.0/16 --guest-open-host 127.0.0.1",
+            "--guest-network 10.90.0.0/16 --guest-nat --guest-proxy http://192.0.2.1:3128",
+            "--guest-router --guest-proxy-by-name",
+        ] {
+            assert!(guests(line).is_err(), "{line}");
+        }
+    }
+
+    #[test]
+    fn proxy_password_is_never_shown() {
+        let line = "--guest-router --guest-proxy ftp://user:hunter2@192.0.2.1";
+        let error = guests(line).err().unwrap();
+        assert!(error.contains("--guest-proxy") && !error.contains("hunter2"), "{error}");
+        assert!(!format!("{:?}", parse(line).unwrap()).contains("hunter2"));
+    }
+
+    #[test]
+    fn opening_the_loopback_as_a_range_gets_a_warning() {
+        let warning = |range: &str| parse(&format!("--guest-router --guest-open {range}")).unwrap().loopback_warning();
+        assert!(warning("127.0.0.1/32").unwrap().contains("--guest-open-host"));
+        assert_eq!(warning("10.0.0.0/8"), None);
     }
 }

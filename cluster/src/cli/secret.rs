@@ -19,7 +19,8 @@ const SEVERAL_LINES: &str = "it has several lines, and a header can have only on
 
 /// Store keys that nodes add to the requests of guests
 ///
-/// The key never enters a guest, so templates, branches and snapshots cannot leak it. Needs a cluster with --guest-nat.
+/// The key never enters a guest, so templates, branches and snapshots cannot leak it. Needs a cluster with --guest-router
+/// or --guest-nat.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -14,7 +14,7 @@ use super::{Context, size};
 use api::ErrorCode;
 use api::client::{ClientError, Found};
 use api::wire::SourceState;
-use api::wire::{Image, Lifecycle, MachineAnswer, PausedMachine, Residency, Source};
+use api::wire::{Image, Lifecycle, MachineAnswer, NetworkJoin, PausedMachine, Residency, Source};
 
 /// Show a machine with its resource usage and console output, or an image
 #[derive(Debug, Args)]
@@ -121,6 +121,9 @@ fn machine(answer: &MachineAnswer, nodes: &NodeNames) -> String {
     for published in &machine.published {
         lines.add("port", format!("{} at {}", published.port, published.address));
     }
+    for network in &machine.networks {
+        lines.add("network", membership(network, machine.private_address.as_deref()));
+    }
     for (name, value) in &machine.labels {
         lines.add("label", format!("{name}={value}"));
     }
@@ -163,6 +166,17 @@ fn machine(answer: &MachineAnswer, nodes: &NodeNames) -> String {
         lines.text.push('\n');
     }
     lines.text
+}
+
+fn membership(network: &NetworkJoin, address: Option<&str>) -> String {
+    let mut text = network.name.clone();
+    if let Some(address) = address {
+        text.push_str(&format!(" at {address}"));
+    }
+    if !network.aliases.is_empty() {
+        text.push_str(&format!(", also as {}", network.aliases.join(", ")));
+    }
+    text
 }
 
 fn image(image: &Image) -> String {

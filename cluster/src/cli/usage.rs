@@ -4,7 +4,7 @@ use clap::error::{ContextKind, ContextValue};
 use types::secret::is_token;
 
 /// Flags whose values may be secret.
-const SECRET: [&str; 1] = ["--env"];
+const SECRET: [&str; 2] = ["--env", "--guest-proxy"];
 const HIDDEN: &str = "...";
 
 /// Prints a usage error or the `--help` text, and exits.
@@ -13,9 +13,15 @@ pub(super) fn exit(error: clap::Error) -> ! {
 }
 
 /// Redacts values that may be secret.
-fn without_secrets(mut error: clap::Error, mut line: impl Iterator<Item = String>) -> clap::Error {
+fn without_secrets(mut error: clap::Error, line: impl Iterator<Item = String>) -> clap::Error {
+    let line: Vec<String> = line.collect();
+
     // Check whether any argument is a token. If a space has split the token, other arguments hold parts of the secret too.
-    let has_token = line.any(|argument| is_token(&argument));
+    let has_token = line.iter().any(|argument| is_token(argument));
+    // A misplaced URL of a proxy may have a password.
+    let has_proxy = line.iter().any(|argument| argument.starts_with("--guest-proxy"));
+    let is_login = |text: &str| text.contains('@') && (has_proxy || text.starts_with("http"));
+
     let of = |error: &clap::Error, kind| match error.get(kind) {
         Some(ContextValue::String(text)) => Some(text.clone()),
         _ => None,
@@ -26,7 +32,7 @@ fn without_secrets(mut error: clap::Error, mut line: impl Iterator<Item = String
         error.insert(ContextKind::InvalidValue, ContextValue::String(HIDDEN.to_owned()));
     }
     for kind in [ContextKind::InvalidArg, ContextKind::InvalidValue, ContextKind::InvalidSubcommand] {
-        let is_secret = |text: &String| is_token(text) || has_token && !text.starts_with(['-', '<', '[']);
+        let is_secret = |text: &String| is_token(text) || is_login(text) || has_token && !text.starts_with(['-', '<', '[']);
         if of(&error, kind).as_ref().is_some_and(is_secret) {
             error.insert(kind, ContextValue::String(HIDDEN.to_owned()));
         }
@@ -57,6 +63,9 @@ mod tests {
             &["context", "add", "prod", "--url", "https://192.0.2.1", "--token=hunter2"],
             &["context", "add", "prod", "--url", "https://192.0.2.1", "--token", "ffuser_hunter2"],
             &["--output", "ffuser_hunter2", "ls"],
+            &["node", "--guest-proxy-by-name", "user:hunter2@192.0.2.1"],
+            &["node", "--guest-proxy-by-name=http://user:hunter2@192.0.2.1"],
+            &["node", "--guest-router", "http://user:hunter2@192.0.2.1"],
         ] {
             let message = message(line);
             assert!(!message.contains("hunter2") && message.starts_with("error: "), "{line:?}: {message}");

@@ -41,6 +41,7 @@ pub(super) fn all(host: &HostView) -> Vec<Item> {
         rmem_max(host),
         wmem_max(host),
         firewall(host),
+        ping(host),
     ]
 }
 
@@ -326,6 +327,19 @@ fn firewall(host: &HostView) -> Item {
         }
         Some(Err(error)) => item("firewall", Status::Warn, error.to_string(), needed, error.remedy()),
     }
+}
+
+/// Reports whether the router may open ICMP sockets. Guests need them only for `ping`, so this check never warns.
+fn ping(host: &HostView) -> Item {
+    let text = host.text("/proc/sys/net/ipv4/ping_group_range").unwrap_or_default();
+    let bounds: Vec<u32> = text.split_whitespace().map_while(|bound| bound.parse().ok()).collect();
+
+    let found = match bounds[..] {
+        [first, last] if host.gids.iter().any(|gid| (first..=last).contains(gid)) => "guests can ping",
+        [_, _] => "guests cannot ping through --guest-router",
+        _ => "cannot be read",
+    };
+    ok("ping", found, "optional: a group in net.ipv4.ping_group_range")
 }
 
 /// Returns the path of this process's cgroup for `controller`, or for cgroup v2 if `controller` is empty.

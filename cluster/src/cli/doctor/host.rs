@@ -8,12 +8,14 @@ use vm::{Backend, HostError};
 
 use super::trial::Trial;
 use ::node::CpuChoice;
-use ::node::nat::firewall::{self, FirewallError, Obstacle};
+use ::node::guest_network::firewall::{self, FirewallError, Obstacle};
 
 /// Host state that the checks inspect.
 pub(super) struct HostView {
     pub(super) root: PathBuf,
     pub(super) uid: u32,
+    /// The effective and supplementary groups of this process.
+    pub(super) gids: Vec<u32>,
     /// The CPU back end that a node would use and, if it fell back from KVM, the reason.
     pub(super) cpu: Result<(Backend, Option<HostError>), HostError>,
     /// Result of starting a test machine on that back end.
@@ -41,9 +43,13 @@ impl HostView {
             Ok((host, missing)) => (Ok((host.backend(), missing)), Some(Trial::run(host))),
             Err(error) => (Err(error), None),
         };
+        let mut groups = rustix::process::getgroups().unwrap_or_default();
+        groups.push(rustix::process::getegid());
+
         Self {
             root: PathBuf::from("/"),
             uid: rustix::process::geteuid().as_raw(),
+            gids: groups.into_iter().map(|group| group.as_raw()).collect(),
             cpu,
             trial,
             nofile: rustix::process::getrlimit(Resource::Nofile).maximum,

@@ -9,8 +9,8 @@ use super::checks::{SOCKET_BUFFER_BYTES, all};
 use super::host::HostView;
 use super::trial::{Problem, Trial};
 use super::{Item, Status, report, to_text};
+use ::node::guest_network::firewall::{FirewallError, Obstacle};
 use ::node::kvm::Denial;
-use ::node::nat::firewall::{FirewallError, Obstacle};
 
 /// Returns a host that passes every check, for a non-root user.
 fn good() -> (TempDir, HostView) {
@@ -42,7 +42,7 @@ fn good() -> (TempDir, HostView) {
         can_track_writes: true,
     });
     let cpu = Ok((Backend::Kvm, None));
-    (tree, HostView { root, uid: 1000, cpu, trial, nofile: Some(1 << 20), nproc: None, firewalls: None })
+    (tree, HostView { root, uid: 1000, gids: vec![27, 1000], cpu, trial, nofile: Some(1 << 20), nproc: None, firewalls: None })
 }
 
 fn problem<T>(found: &str, remedy: &str) -> Result<T, Problem> {
@@ -100,6 +100,17 @@ fn each_wrong_file_is_found_with_a_remedy() {
         assert_eq!(others.collect::<Vec<_>>(), [], "{path} = {text} touches one item");
         assert_eq!(report(&host).status, status);
         assert!(to_text(&report(&host)).contains(&format!("{id}: ")));
+    }
+}
+
+#[test]
+fn ping_is_reported_without_a_warning() {
+    for (range, expected) in [("1\t0", "cannot ping"), ("0\t2147483647", "can ping"), ("27\t27", "can ping"), ("", "be read")] {
+        let (tree, host) = good();
+        write(tree.path(), "proc/sys/net/ipv4/ping_group_range", range);
+
+        let item = found(&host, "ping");
+        assert!(item.status == Status::Ok && item.found.contains(expected), "{range}: {item:?}");
     }
 }
 
@@ -239,6 +250,7 @@ fn empty_tree_does_not_panic() {
     let tree = tempfile::tempdir().unwrap();
     let host = HostView {
         root: tree.path().to_owned(),
+        gids: Vec::new(),
         uid: 1000,
         cpu: Err(HostError::Missing { path: "/dev/kvm" }),
         trial: None,

@@ -2,6 +2,7 @@
 
 mod call;
 mod jobs;
+mod networks;
 mod programs;
 mod schema;
 mod templates;
@@ -51,8 +52,9 @@ const UNSUPPORTED_VERSION: i32 = -32_022;
 
 /// Serve machines to an AI agent over the Model Context Protocol, on standard input and output
 ///
-/// The agent can build templates, fork and branch machines, mount volumes, run programs, read and write files and run jobs. It has
-/// all the rights of the user who runs this command, so give it a context (`farfork context`) whose user has its own tenant.
+/// The agent can build templates, fork and branch machines, mount volumes, create private networks, run programs, read and write
+/// files and run jobs. It has all the rights of the user who runs this command, so give it a context (`farfork context`) whose
+/// user has its own tenant.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -62,7 +64,7 @@ pub struct Arguments {
     /// Lifetime of the machines that the agent forks
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = size::long_duration)]
     lifetime: Duration,
-    /// Connect those machines to their node's guest network
+    /// Connect those machines to their node's guest network. Without it, the agent can create and join only internal networks
     #[arg(long)]
     network: bool,
     /// Default timeout for commands, code and waiting for jobs. Use 50s for clients that cancel calls after 60 s [default: 60s

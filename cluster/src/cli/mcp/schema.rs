@@ -39,6 +39,12 @@ pub(super) enum Tool {
         /// Volumes to mount, each as `NAME:/PATH`, `NAME:/PATH:ro` (read-only) or `NAME:/PATH:cow` (private changes).
         #[serde(default)]
         volumes: Vec<String>,
+        /// Private networks to join, on which machines reach one another by name. See `create_network`.
+        #[serde(default)]
+        networks: Vec<String>,
+        /// Additional DNS names of the machines on all these networks.
+        #[serde(default)]
+        aliases: Vec<String>,
         /// The only host names, addresses and ranges that the machines may reach, if this server gives them a network.
         #[serde(default)]
         allow: Vec<String>,
@@ -197,6 +203,16 @@ pub(super) enum Tool {
     },
     /// Cancels a job. The results of finished tasks are kept.
     CancelJob { job: String },
+    /// Creates a private network, which machines join through `networks` of `fork`. Copies made by `branch` join none.
+    CreateNetwork {
+        name: String,
+        /// Whether the network gives no internet access. By default, it gives access if this server gives machines a network.
+        internal: Option<bool>,
+    },
+    /// Lists the private networks, with the names, aliases and addresses of their members.
+    ListNetworks {},
+    /// Removes a private network that has no running or paused members.
+    RemoveNetwork { name: String },
 }
 
 /// Returns the name, description and input schema of each tool.
@@ -214,10 +230,10 @@ pub(super) fn described() -> Vec<Value> {
 
 /// Returns the hints that clients use to decide whether a call needs the user's confirmation.
 fn annotations(tool: &str) -> Value {
-    let is_read_only = matches!(tool, "list" | "read_file" | "job_results" | "diff" | "log");
+    let is_read_only = matches!(tool, "list" | "list_networks" | "read_file" | "job_results" | "diff" | "log");
     json!({
         "readOnlyHint": is_read_only,
-        "destructiveHint": !is_read_only && !matches!(tool, "fork" | "branch" | "pause" | "resume" | "job" | "checkpoint" | "claim" | "move"),
+        "destructiveHint": !is_read_only && !matches!(tool, "fork" | "branch" | "pause" | "resume" | "job" | "checkpoint" | "claim" | "move" | "create_network"),
         "idempotentHint": !matches!(tool, "fork" | "build_template" | "branch" | "run" | "eval" | "job" | "checkpoint" | "claim" | "move"),
         // Code may use the network, if its machine has one.
         "openWorldHint": matches!(tool, "run" | "eval" | "job" | "build_template"),

@@ -8,9 +8,9 @@ use agent::protocol::{FromAgent, ToAgent};
 use agent::sandbox::{DEFAULT_USER, FileOperation, VARIABLES};
 use api::client::Parsed;
 use api::wire::{
-    AdoptRequest, BranchRequest, BuildStart, CheckpointRequest, ClaimRequest, DiffRequest, EventKind, ForkAnswer, ForkRequest,
-    ForkSource, KillRequest, MachinesQuery, MergeRequest, MoveRequest, RateLimits, RemoveImageQuery, ResumeRequest,
-    RollbackRequest, Terms,
+    AdoptRequest, BranchRequest, BuildStart, CheckpointRequest, Child, ClaimRequest, DiffRequest, EventKind, ForkAnswer,
+    ForkRequest, ForkSource, KillRequest, MachinesQuery, MergeRequest, MoveRequest, RateLimits, RemoveImageQuery,
+    ResumeRequest, RollbackRequest, Terms,
 };
 use futures_util::StreamExt;
 use serde_json::{Value, json};
@@ -19,13 +19,13 @@ use types::MachineId;
 use super::call::{Call, TEXT_BYTES_MAX, text};
 use super::schema::Tool;
 use super::templates::{self, Source};
-use super::{Arguments, invalid_arguments, jobs, programs};
+use super::{Arguments, invalid_arguments, jobs, networks, programs};
 use crate::cli::Context;
 use crate::cli::builds::{self, Sizes, Verbosity};
 use crate::cli::error::CliError;
 use crate::cli::guest::GuestError;
 use crate::cli::job::{limits, per_template};
-use crate::cli::lifetime::{egress, milliseconds, mount};
+use crate::cli::lifetime::{egress, joins, milliseconds, mount};
 use crate::cli::programs::connect;
 
 /// Maximum number of machines that run a command concurrently.
@@ -63,6 +63,8 @@ impl Tools<'_> {
                 labels,
                 env,
                 volumes,
+                networks: joined,
+                aliases,
                 allow,
                 deny,
                 memory_limit,
@@ -74,6 +76,10 @@ impl Tools<'_> {
                         "`allow` and `deny` need a network, which this server does not give to machines",
                     ));
                 }
+                if joined.is_empty() && !aliases.is_empty() {
+                    return Err(invalid_arguments("`aliases` needs `networks`"));
+                }
+
                 let cpu_millis =
                     cpu_limit.map(|cpus| limits::cpus(&cpus.to_string())).transpose().map_err(invalid_arguments)?;
                 let mut terms = Terms {
@@ -81,6 +87,7 @@ impl Tools<'_> {
                     egress: egress(allow, deny),
                     volumes: volumes.iter().map(|text| mount(text)).collect::<Result<_, _>>().map_err(invalid_arguments)?,
                     rate_limits: RateLimits { cpu_millis, ..RateLimits::default() },
+                    networks: joins(&joined, &aliases),
                     ..self.terms()
                 };
                 let (sizes, limit_bytes) = (sizes(ram, vcpus, disk)?, bytes(memory_limit)?);
@@ -89,11 +96,19 @@ impl Tools<'_> {
                     return Ok(Value::Null);
                 };
                 builds::record_source(&mut terms, &template, &prepared);
+
+                // Check after the build, which may take long enough for a network to be replaced.
+                if !network {
+                    networks::check_internal(context, &terms.networks).await?;
+                }
+
+                // As with `fork --join`, the networks alone decide whether their members have internet access.
+                let network = network && joined.is_empty();
                 let env = env.into_iter().map(|(name, value)| (name, value.into())).collect();
                 let request = ForkRequest::of(ForkSource::Template(prepared));
                 let request = ForkRequest { count: count.unwrap_or(1), on, network, name, env, limit_bytes, terms, ..request };
                 let forked = context.client.fork(&request).await?.value;
-                let machines: Vec<_> = forked.children.iter().map(|child| json!({ "id": child.id })).collect();
+                let machines: Vec<_> = forked.children.iter().map(describe).collect();
                 self.fork_result(call, &forked, Ok(machines)).await
             }
             Tool::BuildTemplate { name, image, dockerfile, files, from, warm, ready, main, ram, vcpus, disk, cpu_model } => {
@@ -161,6 +176,12 @@ impl Tools<'_> {
             }
             Tool::JobResults { job, wait } => jobs::results(context, call, &job, time(wait, RESULTS_TIMEOUT)).await,
             Tool::CancelJob { job } => jobs::cancel(context, &job).await,
+            Tool::CreateNetwork { name, internal } => {
+                let request = networks::creation(internal, self.arguments.network)?;
+                as_json(&context.client.create_network(&name, &request).await?)
+            }
+            Tool::ListNetworks {} => as_json(&context.client.networks().await?),
+            Tool::RemoveNetwork { name } => as_json(&context.client.remove_network(&name).await?),
         }
     }
 
@@ -314,6 +335,14 @@ impl Tools<'_> {
         guest.sender.send(&ToAgent::DataEnd).await?;
         let FromAgent::File(entry) = guest.receiver.receive().await? else { return Err(GuestError::Unexpected.into()) };
         Ok(json!({ "path": entry.path, "bytes": entry.size }))
+    }
+}
+
+/// Returns a child's entry in the result of `fork`.
+fn describe(child: &Child) -> Value {
+    match &child.private_address {
+        Some(address) => json!({ "id": child.id, "private_address": address }),
+        None => json!({ "id": child.id }),
     }
 }
 

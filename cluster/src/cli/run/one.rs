@@ -12,7 +12,7 @@ use types::MachineId;
 
 use crate::cli::builds::{self, SCHEME, Sizes, Verbosity};
 use crate::cli::error::CliError;
-use crate::cli::lifetime::{egress, milliseconds, secrets};
+use crate::cli::lifetime::{egress, joins, milliseconds, secrets};
 use crate::cli::names::{full_name, new_machine};
 use crate::cli::output::{printable, short};
 use crate::cli::{Context, exec, guest};
@@ -40,11 +40,23 @@ pub(super) struct Arguments {
     /// Node to run the machine on [default: any node with capacity]
     #[arg(long, value_name = "NODE", help_heading = "One machine")]
     on: Option<String>,
+    /// Join this private network (`farfork network`), which also gives internet access unless it is internal; may be repeated
+    #[arg(long, value_name = "NETWORK", value_parser = full_name, help_heading = "One machine")]
+    join: Vec<String>,
+    /// Additional DNS name of the machine on all networks that it joins; may be repeated
+    #[arg(long, value_name = "NAME", requires = "join", help_heading = "One machine")]
+    alias: Vec<String>,
 }
 
 impl Arguments {
     /// Refuses the flags that a job cannot have.
     pub(super) fn check_unused(&self) -> Result<(), CliError> {
+        if !self.join.is_empty() {
+            return Err(usage(
+                "--join is for one machine, not for a job",
+                "add -d or -it, or use `farfork fork -n COUNT --join`",
+            ));
+        }
         if self.publish.is_empty() && self.on.is_none() {
             return Ok(());
         }
@@ -134,7 +146,8 @@ fn program_of(arguments: &super::Arguments) -> Result<Option<Exec>, CliError> {
         let remedy = "omit one of them; --vcpus, --cpu-limit and --ram size one machine, and `farfork cp` copies its files";
         return Err(usage(&format!("{flag} is for a job, but -i, -t, --rm and -d without tasks start one machine"), remedy));
     }
-    if !(arguments.network || arguments.allow.is_empty() && arguments.deny.is_empty()) {
+    let has_network = arguments.network || !arguments.one.join.is_empty();
+    if !(has_network || arguments.allow.is_empty() && arguments.deny.is_empty()) {
         return Err(usage("--allow and --deny need a network", "add --network"));
     }
     let (detach, Arguments { interactive, tty, .. }) = (arguments.detach, &arguments.one);
@@ -205,6 +218,7 @@ async fn fork(
         publish: arguments.one.publish.clone(),
         rate_limits: arguments.rates.limits(),
         volumes: arguments.volume.clone(),
+        networks: joins(&arguments.one.join, &arguments.one.alias),
         ..Terms::default()
     };
     builds::record_source(&mut terms, source, &template);

@@ -149,8 +149,8 @@ struct Build {
     /// Command of the main process, which serves `farfork eval` in children
     #[arg(long, value_name = "COMMAND")]
     main: Option<String>,
-    /// Connect the template to the node's guest network (farfork node --guest-network) during warm-up. Forks can have a network
-    /// either way
+    /// Connect the template to the node's guest network (farfork node --guest-router or --guest-network) during warm-up. Forks
+    /// can have a network either way
     #[arg(long)]
     network: bool,
     /// Extra arguments for the kernel's command line

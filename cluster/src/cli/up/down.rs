@@ -79,7 +79,7 @@ pub(in crate::cli) fn down(arguments: &DownArguments, output: Output) -> Result<
             answer.is_purged = true;
         }
         if let Some(range) = state.guest_network.as_ref().and_then(|range| range.parse().ok()) {
-            ::node::nat::remove_abandoned(range).map_err(|error| UpError::io(&path, std::io::Error::other(error)))?;
+            ::node::guest_network::remove_abandoned(range).map_err(|error| UpError::io(&path, std::io::Error::other(error)))?;
         }
 
         if !arguments.purge {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ::node::nat::Ipv4Net;
+use ::node::guest_network::Ipv4Net;
 use clap::Args;
 
 use super::guests;
@@ -10,14 +10,24 @@ use super::state::State;
 use crate::cli::node::PRESERVE_TIMEOUT;
 use crate::cli::size;
 
-const GUEST_NETWORK: &str = "--guest-network";
+pub(super) const GUEST_NETWORK: &str = "--guest-network";
+pub(super) const GUEST_NAT: &str = "--guest-nat";
+pub(super) const GUEST_ROUTER: &str = "--guest-router";
+pub(super) const GUEST_PROXY: &str = "--guest-proxy";
 
 /// Returns the flags of node `index`: the user's, and defaults for those that the user has not given. `memory_bytes` is the
 /// memory for the machines of all nodes.
 pub(super) fn of_node(state: &State, index: usize, memory_bytes: u64) -> Vec<String> {
-    let (given, count) = (split(&state.flags), state.nodes.len());
+    let given = effective(state);
+    let count = state.nodes.len();
+
     let mut flags = Vec::new();
     for (name, value) in given.iter().filter(|(name, _)| index == 0 || !binds_address(name)) {
+        // See `proxy`.
+        if *name == GUEST_PROXY && value.is_some() {
+            continue;
+        }
+
         // The node reports a range that is invalid.
         let divided = value.and_then(|text| text.parse::<Ipv4Net>().ok()).and_then(|range| guests::part(range, index, count));
         flags.push(match (value, divided) {
@@ -32,7 +42,8 @@ pub(super) fn of_node(state: &State, index: usize, memory_bytes: u64) -> Vec<Str
         // Otherwise each node would assume that it has all of the host's memory.
         Some(format!("--machine-memory={}KiB", (memory_bytes / count as u64) >> 10)),
         network.map(|part| format!("{GUEST_NETWORK}={part}")),
-        network.map(|_| "--guest-nat".to_owned()),
+        network.map(|_| GUEST_NAT.to_owned()),
+        state.has_router.then(|| GUEST_ROUTER.to_owned()),
         // `down` reads these from the node's command line.
         std::env::var("FARFORK_ON_STOP").ok().map(|action| format!("--on-stop={action}")),
         std::env::var("FARFORK_PRESERVE_TIMEOUT").ok().map(|time| format!("--preserve-timeout={time}")),
@@ -42,9 +53,15 @@ pub(super) fn of_node(state: &State, index: usize, memory_bytes: u64) -> Vec<Str
     flags
 }
 
-/// Returns whether the user's flags name a guest network.
-pub(super) fn has_guest_network(flags: &[String]) -> bool {
-    split(flags).iter().any(|(name, _)| *name == GUEST_NETWORK)
+/// Returns the value of the user's `--guest-proxy`. Nodes get it in their environment: it may have a password, and all users of
+/// the host can read a command line.
+pub(super) fn proxy(state: &State) -> Option<&str> {
+    effective(state).into_iter().rfind(|(name, _)| *name == GUEST_PROXY)?.1
+}
+
+/// Returns whether the user's flags include `flag`.
+pub(super) fn has(flags: &[String], flag: &str) -> bool {
+    split(flags).iter().any(|(name, _)| *name == flag)
 }
 
 /// Returns the time in which a node with this command line saves its machines at a stop. `None` if it kills them.
@@ -56,6 +73,15 @@ pub(super) fn preserve_timeout(command_line: &[String]) -> Option<Duration> {
 
     let given = flags.iter().find(|(name, _)| *name == "--preserve-timeout").and_then(|(_, value)| *value);
     size::duration(given.unwrap_or(PRESERVE_TIMEOUT)).ok()
+}
+
+/// Returns the user's flags. `--no-guest-network` suspends those for the guests' network, unless they name a range for taps.
+fn effective(state: &State) -> Vec<(&str, Option<&str>)> {
+    let mut given = split(&state.flags);
+    if state.is_offline && !has(&state.flags, GUEST_NETWORK) {
+        given.retain(|(name, _)| !name.starts_with("--guest-"));
+    }
+    given
 }
 
 /// Returns whether a flag belongs to a listening socket, which only one node of a host can have.
@@ -127,5 +153,22 @@ mod tests {
         assert_eq!(own, format!("--cpu=soft --guest-network=10.90.128.0/17 {memory}"));
         let default = flags("--guest-nat", Some("10.128.0.0/16"), 0);
         assert_eq!(default, format!("--guest-nat --cpu=soft {memory} --guest-network=10.128.0.0/17"));
+    }
+
+    #[test]
+    fn router_is_passed_once_and_its_proxy_stays_off_the_command_line() {
+        let url = "http://user:hunter2@192.0.2.1";
+        let mut state = State::new(1, true).unwrap();
+        state.has_router = true;
+        assert_eq!(of_node(&state, 0, 1024), ["--machine-memory=1KiB", GUEST_ROUTER]);
+
+        state.flags = [GUEST_ROUTER, GUEST_PROXY, url, "--guest-open", "10.0.0.0/8"].map(str::to_owned).to_vec();
+        assert_eq!(of_node(&state, 0, 1024), [GUEST_ROUTER, "--guest-open=10.0.0.0/8", "--machine-memory=1KiB"]);
+        assert_eq!(proxy(&state), Some(url));
+
+        state.has_router = false;
+        state.is_offline = true;
+        assert_eq!(of_node(&state, 0, 1024), ["--machine-memory=1KiB"]);
+        assert_eq!(proxy(&state), None);
     }
 }

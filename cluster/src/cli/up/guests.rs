@@ -4,16 +4,16 @@ use std::fs::File;
 use std::net::Ipv4Addr;
 use std::path::Path;
 
-use ::node::nat::{Ipv4Net, NatError, networks_in_use};
+use ::node::guest_network::{Ipv4Net, NatError, TAP_PREFIX, networks_in_use};
 
 /// Second bytes of the ranges 10.N.0.0/16 from which one is chosen.
 const SECOND_BYTES: std::ops::Range<u8> = 128..224;
 
-/// Returns a range for the guests of the cluster in `directory`, or the reason why they cannot have a network. The range of the
+/// Returns a range for the guests of the cluster in `directory`, or the reason why they cannot have taps. The range of the
 /// last start is kept, so that the nodes replace the tables that they left if they were killed.
 pub(super) fn choose(directory: &Path, last: Option<Ipv4Net>) -> Result<Ipv4Net, String> {
     if !rustix::process::geteuid().is_root() {
-        return Err("that needs root".to_owned());
+        return Err("taps need root".to_owned());
     }
     for path in ["/dev/net/tun", "/proc/sys/net/ipv4/ip_forward"] {
         File::options().read(true).write(true).open(path).map_err(|error| format!("{path}: {error}"))?;
@@ -44,7 +44,7 @@ fn unused(start: usize, used: &[Ipv4Net]) -> Option<Ipv4Net> {
 /// Returns the part of `range` for node `index` of `count`. `None` if the range is too small to be divided.
 pub(super) fn part(range: Ipv4Net, index: usize, count: usize) -> Option<Ipv4Net> {
     let bits = u8::try_from(count.next_power_of_two().ilog2()).ok()?;
-    let prefix = Some(range.prefix_len() + bits).filter(|prefix| *prefix <= ::node::guest::network::PREFIX)?;
+    let prefix = Some(range.prefix_len() + bits).filter(|prefix| *prefix <= TAP_PREFIX)?;
     range.subnets(prefix).ok()?.nth(index)
 }
 

@@ -9,6 +9,7 @@
 //!                   stopped
 //! ```
 
+mod choice;
 mod context;
 mod down;
 mod error;
@@ -53,8 +54,11 @@ const COUNT: u8 = 3;
 /// Each node is a process with its own data, and keeps running after the command exits. After `farfork down`, the nodes restart
 /// with their data.
 ///
-/// When run as root, guests can have a network with internet access, as with `farfork node --guest-nat`. The nodes then reach
-/// one another through network namespaces, which can be partitioned with `ip -netns`; otherwise they use the loopback interface.
+/// Guests can have a network with internet access. As root with nftables, it is that of `farfork node --guest-nat`. Otherwise a new
+/// cluster gets `--guest-router`, which changes nothing on the host, and keeps it at later starts.
+///
+/// When run as root, the nodes reach one another through network namespaces, which can be partitioned with `ip -netns`; otherwise
+/// they use the loopback interface.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -62,6 +66,7 @@ Examples:
   farfork up --nodes 5 --data /tmp/five
   farfork up --no-namespaces                # for hosts that do not permit namespaces
   farfork up --nodes 1 -- --e2b 127.0.0.1:3000
+  farfork up -- --guest-router              # the router, also as root or for an older cluster
   farfork down                              # all of them stop; `farfork up` starts them again")]
 pub struct Arguments {
     /// Number of nodes, 1 to 9 [default: 3, or as many as before]
@@ -77,7 +82,7 @@ pub struct Arguments {
     #[arg(long)]
     no_namespaces: bool,
     /// Give guests no network, and leave the host's firewall and forwarding as they are. To undo it, name a network:
-    /// `-- --guest-network RANGE --guest-nat` [default: as before]
+    /// `-- --guest-router`, or `-- --guest-network RANGE --guest-nat` [default: as before]
     #[arg(long, env = "FARFORK_NO_GUEST_NETWORK", value_parser = clap::builder::FalseyValueParser::new())]
     no_guest_network: bool,
     /// Extra `farfork node` flags for every node. Only the first gets those of --https, --e2b and --monitor, and a --guest-network is
@@ -99,6 +104,8 @@ struct Up {
     /// Reason why guests cannot have a network; only set if nodes were started.
     #[serde(skip_serializing_if = "Option::is_none")]
     no_guest_network: Option<String>,
+    /// Whether guests are connected through the router.
+    guest_router: bool,
 }
 
 #[derive(Serialize)]
@@ -171,9 +178,14 @@ impl Arguments {
         let is_isolated = !self.no_namespaces && self.flags.is_empty() && rustix::process::geteuid().is_root();
         let mut state = State::new(usize::from(self.nodes.unwrap_or(COUNT)), is_isolated)?;
         state.cpu = self.cpu;
-        state.is_offline = self.no_guest_network;
+        state.is_offline = self.no_guest_network && !self.names_router();
         state.flags.clone_from(&self.flags);
         Ok(state)
+    }
+
+    /// Returns whether the command line asks for the router, which overrides `--no-guest-network`.
+    fn names_router(&self) -> bool {
+        flags::has(&self.flags, flags::GUEST_ROUTER)
     }
 
     /// Checks the flags against an existing cluster, whose node count and network cannot change.
@@ -200,8 +212,13 @@ impl Arguments {
             }
             state.flags.clone_from(&self.flags);
         }
-        if self.no_guest_network && !state.is_offline {
-            if state.guest_network.is_some() && state.running()? > 0 {
+        if self.names_router() {
+            if state.is_offline && state.running()? > 0 {
+                return needs_restart("--no-guest-network".to_owned());
+            }
+            state.is_offline = false;
+        } else if self.no_guest_network && !state.is_offline {
+            if (state.guest_network.is_some() || state.has_router) && state.running()? > 0 {
                 return needs_restart("a guest network".to_owned());
             }
             state.is_offline = true;
@@ -231,7 +248,14 @@ impl Up {
                 pid: node.process.as_ref().map(|process| process.pid),
             }
         });
-        Self { directory: text(directory.path()), was_up, nodes: nodes.collect(), cpu: None, no_guest_network: None }
+        Self {
+            directory: text(directory.path()),
+            was_up,
+            nodes: nodes.collect(),
+            cpu: None,
+            no_guest_network: None,
+            guest_router: state.has_router,
+        }
     }
 
     /// Formats the nodes and suggested next commands. `directory` is set if it is not the default.
@@ -241,11 +265,18 @@ impl Up {
         if self.cpu.as_ref().is_some_and(|cpu| cpu.kind == IN_SOFTWARE) {
             text.push_str(&format!("\nmachines run on the software CPU: {SLOWER}; `farfork doctor` shows how to enable KVM\n"));
         }
+
+        let data = directory.map(|path| format!(" --data {}", shell_quote(path))).unwrap_or_default();
+        if self.guest_router {
+            text.push_str("\nguests can reach the internet through a router in user space; --no-guest-network turns it off\n");
+        }
         if let Some(why) = &self.no_guest_network {
             text.push_str(&format!("\nguests cannot have a network: {why}\n"));
+            text.push_str("to give them one through the router, run this with any other node flags that you use:\n");
+            text.push_str(&format!("  farfork down{data}; farfork up{data} -- --guest-router\n"));
         }
+
         let socket = self.nodes.first().map(|node| shell_quote(&node.socket)).unwrap_or_default();
-        let data = directory.map(|path| format!(" --data {}", shell_quote(path))).unwrap_or_default();
         let export = if is_current { String::new() } else { format!("  export FARFORK_SOCKET={socket}\n") };
         text.push_str(&format!(
             "\nnow try:\n{export}  farfork fork python --name a\n  farfork exec -it a sh\n  farfork down{data}\n"
@@ -289,5 +320,29 @@ mod tests {
         assert!(agree(arguments(Some(5), false)).is_ok());
         assert!(matches!(agree(arguments(Some(3), false)), Err(UpError::Different { .. })));
         assert!(matches!(agree(arguments(None, true)), Err(UpError::Different { .. })));
+    }
+
+    #[test]
+    fn router_flag_undoes_no_guest_network() {
+        let path = tempfile::tempdir().unwrap();
+        let directory = Directory::make(path.path()).unwrap();
+        let mut state = State::new(1, true).unwrap();
+        let data = directory.node_paths(&state.nodes[0]).data;
+        std::fs::create_dir_all(&data).unwrap();
+        std::fs::write(data.join("cluster.json"), "{}").unwrap();
+
+        for (flags, no_guest_network, is_offline) in [
+            ("", true, true),
+            ("", false, true),
+            ("--guest-router", false, false),
+            ("", false, false),
+            ("", true, true),
+            ("--guest-router", false, false),
+        ] {
+            let flags = flags.split_whitespace().map(str::to_owned).collect();
+            let arguments = Arguments { flags, nodes: None, data: None, cpu: None, no_namespaces: false, no_guest_network };
+            state = arguments.reconcile_with(state, &directory).unwrap();
+            assert_eq!(state.is_offline, is_offline, "{arguments:?}");
+        }
     }
 }

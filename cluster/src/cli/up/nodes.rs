@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Pid;
 use types::NodeId;
 
+use super::choice::{self, Circumstances};
 use super::error::UpError;
 use super::network::{self, Namespaces, in_namespace};
 use super::process::Process;
@@ -39,6 +40,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const LOG_TAIL_BYTES: u64 = 16 << 10;
 /// The variable for `farfork node --guest-network`. Its range is divided among the nodes.
 const GUEST_NETWORK_VARIABLE: &str = "FARFORK_GUEST_NETWORK";
+/// The variable for `farfork node --guest-proxy`.
+const GUEST_PROXY_VARIABLE: &str = "FARFORK_GUEST_PROXY";
 
 /// A local cluster that is being started.
 pub(super) struct Nodes<'a> {
@@ -133,14 +136,13 @@ impl<'a> Nodes<'a> {
     }
 
     fn choose_guest_network(&mut self) {
-        let last = self.state.guest_network.take().and_then(|range| range.parse().ok());
-        let is_given = flags::has_guest_network(&self.state.flags) || std::env::var_os(GUEST_NETWORK_VARIABLE).is_some();
-        if self.state.is_offline || is_given {
-            return;
-        }
-        let chosen = guests::choose(self.directory.path(), last).map(|range| range.to_string());
-        self.why_offline = chosen.as_ref().err().cloned();
-        self.state.guest_network = chosen.ok();
+        let circumstances = Circumstances {
+            is_new: !(0..self.state.nodes.len()).any(|index| is_member(&self.node_paths(index).data)),
+            has_range_variable: std::env::var_os(GUEST_NETWORK_VARIABLE).is_some(),
+            has_proxy_variable: std::env::var_os(GUEST_PROXY_VARIABLE).is_some_and(|url| !url.is_empty()),
+        };
+        let path = self.directory.path();
+        self.why_offline = choice::record(&mut self.state, circumstances, |last| guests::choose(path, last));
     }
 
     /// Fails if one stopped member has revoked others. After a recovery, those could form a second cluster with their old logs.
@@ -223,11 +225,17 @@ impl<'a> Nodes<'a> {
         command.arg("--ca-passphrase-file").arg(self.directory.passphrase());
         command.stdin(Stdio::piped()).stdout(log.try_clone().map_err(failed)?).stderr(log);
         let given = std::env::var(GUEST_NETWORK_VARIABLE).ok().and_then(|range| range.parse().ok());
-        if self.state.is_offline {
+        if self.state.is_offline || self.state.has_router {
             command.env_remove(GUEST_NETWORK_VARIABLE);
         } else if let Some(part) = given.and_then(|range| guests::part(range, index, self.state.nodes.len())) {
             command.env(GUEST_NETWORK_VARIABLE, part.to_string());
         }
+        if let Some(url) = flags::proxy(&self.state) {
+            command.env(GUEST_PROXY_VARIABLE, url);
+        } else if self.state.is_offline {
+            command.env_remove(GUEST_PROXY_VARIABLE);
+        }
+
         let mut child = command.spawn().map_err(failed)?;
         let go = child.stdin.take().expect("stdin is piped");
         let process = Process::of(Pid::from_child(&child)).map_err(failed)?;

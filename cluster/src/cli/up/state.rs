@@ -25,8 +25,9 @@ use super::network::{self, Namespaces};
 use super::process::Process;
 use ::node::{CpuChoice, DataDirectory, DataError, files, kvm};
 
-/// Format version of `up.json`. A file with a newer version is left untouched. Version 2 adds the guest network.
-const FORMAT: u32 = 2;
+/// Format version of `up.json`. A file with a newer version is left untouched. Version 2 adds the guest network,
+/// and version 3 the router.
+const FORMAT: u32 = 3;
 const LOCK: &str = "lock";
 const STATE: &str = "up.json";
 /// Names of the files that `up` itself may have left in a directory that has no `up.json` yet.
@@ -70,6 +71,9 @@ pub(super) struct State {
     /// The range that `up` has chosen for guests, unless they have no network or `flags` names one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) guest_network: Option<String>,
+    /// Whether the nodes have `--guest-router`. Older files lack the field, so their clusters gain no network by an upgrade.
+    #[serde(default)]
+    pub(super) has_router: bool,
     /// Whether `--no-guest-network` was given.
     #[serde(default)]
     pub(super) is_offline: bool,
@@ -107,6 +111,7 @@ impl State {
             cpu: None,
             flags: Vec::new(),
             guest_network: None,
+            has_router: false,
             is_offline: false,
             namespaces: None,
             nodes: nodes.collect(),
@@ -298,8 +303,8 @@ mod tests {
     fn corrupt_or_newer_state_is_reported() {
         let path = tempfile::tempdir().unwrap();
         let directory = Directory::make(path.path()).unwrap();
-        fs::write(path.path().join(STATE), "{\"format\":3,\"more\":1}").unwrap();
-        assert!(matches!(directory.read(), Err(UpError::Newer { found: 3, .. })));
+        fs::write(path.path().join(STATE), "{\"format\":4,\"more\":1}").unwrap();
+        assert!(matches!(directory.read(), Err(UpError::Newer { found: 4, .. })));
         fs::write(path.path().join(STATE), "{\"format\":1,\"more\":1}").unwrap();
         assert!(matches!(directory.read(), Err(UpError::Damaged { .. })));
     }
@@ -313,6 +318,18 @@ mod tests {
         fs::write(path.path().join(STATE), old).unwrap();
         let state = directory.read().unwrap().unwrap();
         assert_eq!((state.format, state.flags, state.nodes.len()), (FORMAT, vec!["--guest-nat".to_owned()], 1));
+    }
+
+    #[test]
+    fn state_of_version_2_has_no_router() {
+        let path = tempfile::tempdir().unwrap();
+        let directory = Directory::make(path.path()).unwrap();
+        let node = r#"{"name":"node-1","address":"127.0.0.1:40000","votes":true,"process":null}"#;
+        let old = format!(r#"{{"format":2,"is_isolated":false,"is_offline":false,"namespaces":null,"nodes":[{node}]}}"#);
+        fs::write(path.path().join(STATE), old).unwrap();
+
+        let state = directory.read().unwrap().unwrap();
+        assert_eq!((state.format, state.has_router, state.is_offline), (3, false, false));
     }
 
     #[test]

@@ -1,0 +1,183 @@
+//! `farfork network`.
+
+use std::collections::BTreeSet;
+use std::process::ExitCode;
+
+use api::client::ClientError;
+use api::wire::{CreateNetworkRequest, Failure, Network, NetworkMember};
+use clap::{Args, Subcommand};
+use serde::Serialize;
+use types::NodeId;
+
+use super::error::CliError;
+use super::fork::finish_partial;
+use super::names::full_name;
+use super::node_names::NodeNames;
+use super::output::{ids, one_line, or_dash, short, table};
+use super::{Context, size};
+
+/// Maximum number of members that a row of the table names.
+const MEMBERS_SHOWN: usize = 8;
+
+/// Create, list and remove private networks
+///
+/// Machines join a network with `farfork fork --join`. Members reach one another by name and by alias, and run on one node. They
+/// also have internet access, unless all their networks are internal. Needs a cluster whose nodes have --guest-router or
+/// --guest-nat.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  farfork network create shop
+  farfork fork docker://redis --join shop --alias cache
+  farfork fork python --join shop --name app     # reaches the first as `cache`
+  farfork network ls")]
+pub struct Arguments {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Create a private network
+    #[command(after_help = "Examples:\n  farfork network create shop\n  farfork network create backend --internal")]
+    Create {
+        /// Name of the network
+        #[arg(value_parser = full_name)]
+        name: String,
+        /// Give members no internet access through this network
+        #[arg(long)]
+        internal: bool,
+        /// Print only the name
+        #[arg(short, long)]
+        quiet: bool,
+    },
+    /// List private networks and their members
+    #[command(after_help = "Examples:\n  farfork network ls\n  farfork network ls --output json | jq '.networks[].members'")]
+    Ls {
+        /// Print only the names
+        #[arg(short, long)]
+        quiet: bool,
+    },
+    /// Remove private networks
+    ///
+    /// Refused for a network that has running or paused members.
+    #[command(after_help = "Examples:\n  farfork network rm shop\n  farfork network rm $(farfork network ls -q)")]
+    Rm {
+        /// Names of the networks
+        #[arg(value_name = "NETWORK", value_parser = full_name, required = true)]
+        names: Vec<String>,
+    },
+}
+
+/// Output of `farfork network rm`.
+#[derive(Default, Serialize)]
+struct Removal {
+    removed: Vec<Network>,
+    failures: Vec<Failure>,
+}
+
+pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
+    match arguments.command {
+        Command::Create { name, internal, quiet } => {
+            let answer = context.client.create_network(&name, &CreateNetworkRequest { is_internal: internal }).await?;
+            print_networks(&answer.raw, std::slice::from_ref(&answer.value), quiet, context).await
+        }
+        Command::Ls { quiet } => {
+            let answer = context.client.networks().await?;
+            for node in &answer.value.unheard {
+                stderr_line!("warning: node {} did not respond, so members may be missing", one_line(node));
+            }
+            print_networks(&answer.raw, &answer.value.networks, quiet, context).await
+        }
+        Command::Rm { names } => remove(names, context).await,
+    }
+}
+
+async fn print_networks(raw: &[u8], networks: &[Network], quiet: bool, context: &Context) -> Result<ExitCode, CliError> {
+    // The lookup also finds the caller's tenant, which decides how names are written. So it runs even without members.
+    let members = networks.iter().flat_map(|network| &network.members);
+    let nodes = NodeNames::resolve(context, members.map(|member| member.node).chain([None])).await;
+
+    context.output.answer(raw, || match quiet {
+        true => ids(networks.iter().map(|network| shown_name(network, &nodes))),
+        false => to_table(networks, &nodes),
+    })?;
+    Ok(types::ExitCode::Ok.into())
+}
+
+async fn remove(names: Vec<String>, context: &Context) -> Result<ExitCode, CliError> {
+    let mut removal = Removal::default();
+    let mut text = String::new();
+    for name in names {
+        match context.client.remove_network(&name).await {
+            Ok(answer) => {
+                removal.removed.push(answer.value);
+                text.push_str(&format!("removed {name}\n"));
+            }
+            Err(error @ ClientError::Refused { .. }) => removal.failures.push(error.body().of(name)),
+            Err(error) => return Err(error.into()),
+        }
+    }
+
+    let raw = serde_json::to_vec(&removal).expect("the value serializes to JSON");
+    context.output.answer(&raw, || text)?;
+    Ok(finish_partial(removal.removed.is_empty(), &removal.failures))
+}
+
+fn to_table(networks: &[Network], nodes: &NodeNames) -> String {
+    let now = identity::clock::wall();
+    let row = |network: &Network| {
+        let hosts: BTreeSet<NodeId> = network.members.iter().filter_map(|member| member.node).collect();
+        [
+            shown_name(network, nodes),
+            if network.is_internal { "yes" } else { "no" }.to_owned(),
+            size::age(network.created_unix_ms, now),
+            or_dash(Some(nodes.list(&Vec::from_iter(hosts)))),
+            or_dash(Some(members_cell(&network.members))),
+        ]
+    };
+    table(["NAME", "INTERNAL", "AGE", "NODE", "MEMBERS"], &[], networks.iter().map(row).collect())
+}
+
+/// Returns a network's name as the caller has to write it.
+fn shown_name(network: &Network, nodes: &NodeNames) -> String {
+    nodes.machine_name(&network.tenant, Some(&network.name))
+}
+
+fn members_cell(members: &[NetworkMember]) -> String {
+    let name = |member: &NetworkMember| member.name.clone().unwrap_or_else(|| short(member.machine.as_uuid()));
+    let mut cell = members.iter().take(MEMBERS_SHOWN).map(name).collect::<Vec<_>>().join(",");
+    if members.len() > MEMBERS_SHOWN {
+        cell.push_str(&format!(" and {} more", members.len() - MEMBERS_SHOWN));
+    }
+    cell
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+    use uuid::Uuid;
+
+    use super::*;
+
+    fn row(tenant: &str, is_internal: bool, members: &[Value]) -> String {
+        let network =
+            json!({"name": "shop", "tenant": tenant, "is_internal": is_internal, "created_unix_ms": 0, "members": members});
+        let text = to_table(&[serde_json::from_value(network).unwrap()], &NodeNames::default());
+        text.lines().nth(1).unwrap().split_whitespace().collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn table_names_the_node_and_the_first_members() {
+        let empty = row("team", true, &[]);
+        assert!(empty.starts_with("team/shop yes ") && empty.ends_with(" - -"), "{empty}");
+
+        let running = json!({"machine": Uuid::from_u128(1), "name": "db", "address": "10.240.0.2", "node": Uuid::from_u128(7)});
+        let paused = json!({"machine": Uuid::from_u128(0xbeef), "address": "10.240.0.3"});
+        let two = row("default", false, &[running.clone(), paused]);
+        assert!(two.starts_with("shop no ") && two.ends_with(" 00000007 db,0000beef"), "{two}");
+
+        let many = row("default", false, &vec![running; MEMBERS_SHOWN + 2]);
+        assert!(many.ends_with(" 00000007 db,db,db,db,db,db,db,db and 2 more"), "{many}");
+    }
+}
