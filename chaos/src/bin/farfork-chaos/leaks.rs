@@ -46,7 +46,7 @@ grep -c '^ *ff' "/proc/$1/net/dev" || true
 echo "$groups"
 find "$2" -type f \( -name '*.new' -o -name '*.part' -o -name '*.tmp' -o -name '.*' \) | wc -l
 awk '/^RssAnon:/ { print $2 }' "/proc/$1/status"
-zygote=$(pgrep -P "$1" || true)
+zygote=$(pgrep -P "$1" -f zygote || true)
 for process in $zygote $(pgrep -P "${zygote:-0}" || true); do
     start=$(awk '{ print $22 }' "/proc/$process/stat" 2>/dev/null) && echo "$process:$start" || true
 done

@@ -33,14 +33,14 @@ const HAS_PANICKED: &str = "a test asked for it";
 const STATE: &str = r#"ps -o state= -p "$1" | grep -v Z || true"#;
 /// Prints the clock offset in seconds that a running process was started with, if any.
 const CLOCK: &str = r#"cat "/proc/$1/environ" 2>/dev/null | tr '\0' '\n' | sed -n 's/^FARFORK_TEST_CLOCK_SECONDS=//p'"#;
-/// Kills the zygote (the node's only child, which forks all machines) and prints its PID.
+/// Kills the zygote (the child of the node that forks all machines) and prints its PID.
 const KILL_ZYGOTE: &str = r#"
-zygote=$(pgrep -P "$1")
+zygote=$(pgrep -P "$1" -f zygote)
 kill -KILL $zygote
 echo $zygote
 "#;
 const KILL_MACHINES: &str = r#"
-for machine in $(pgrep -P "$(pgrep -P "$1")" | awk 'NR % 2'); do kill -KILL "$machine" && echo "$machine" || true; done
+for machine in $(pgrep -P "$(pgrep -P "$1" -f zygote)" | awk 'NR % 2'); do kill -KILL "$machine" && echo "$machine" || true; done
 "#;
 const WIPE: &str = r#"
 kill -KILL "$2" 2>/dev/null || true
