@@ -27,6 +27,7 @@ from ._events import EventCursor
 from ._history import Checkpoint, as_list, parse, parse_all
 from ._http import Endpoint, query, segment
 from ._machines import BaseMachine, Terms, arguments_of, fields_of, kill_all, milliseconds, raise_first_failure, rate_limits_of
+from ._networks import Network, network_of
 from ._tenants import Quota, Secret, TenantQuota, Usage
 from ._volumes import Volume, mounts_of, volume_of
 
@@ -258,6 +259,21 @@ class BaseClient(ABC, Generic[N, M, G, J]):
 
     async def _remove_volume(self, name: str) -> None:
         await self._api.call("DELETE", f"/v1/volumes/{segment(name)}")
+
+    async def _create_network(self, name: str, *, internal: bool = False) -> Network:
+        """Creates a private network, which forks can `join`. An internal one gives its members no way out."""
+        return network_of(await self._api.call("PUT", f"/v1/networks/{segment(name)}", is_internal=internal))
+
+    async def _networks(self) -> list[Network]:
+        """Returns the private networks of the caller's tenants, with their members."""
+        response = await self._api.call("GET", "/v1/networks")
+        if unheard := response.get("unheard"):
+            raise Error("NO_ANSWER", f"node {unheard[0]} did not respond with its machines", "retry the request")
+        return [network_of(row) for row in response["networks"]]
+
+    async def _remove_network(self, name: str) -> None:
+        """Removes a private network. It must have no running or paused members."""
+        await self._api.call("DELETE", f"/v1/networks/{segment(name)}")
 
     async def _submit(
         self,

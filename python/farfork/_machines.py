@@ -17,6 +17,7 @@ from ._compat import Self
 from ._errors import CommandError, ConflictError, Error, GuestError, warn
 from ._history import Checkpoint, Claim, Diff, Effect, Event, Log, as_list, parse, parse_all, parse_diff
 from ._http import Endpoint, error_of
+from ._networks import joins_of
 from ._volumes import mounts_of
 
 N = TypeVar("N", bound=Endpoint)
@@ -45,6 +46,8 @@ class Terms(TypedDict, total=False):
     is `NAME:/PATH`, `NAME:/PATH:ro` or `NAME:/PATH:cow`. `wait` is the time in seconds to wait for room, if a quota is reached
     or the cluster is full. `name` needs a single machine, and `env` applies to all programs that are started later.
 
+    `join` names private networks, and `aliases` are further DNS names of the machines on all of them. A branch cannot join.
+
     `command` runs in each machine as `user`, by default that of `run`, for at most `timeout` seconds (default: 60). Its
     outcome is in `machine.result`, and raises nothing.
     """
@@ -67,6 +70,8 @@ class Terms(TypedDict, total=False):
     network: bool
     allow: list[str]
     deny: list[str]
+    join: list[str]
+    aliases: list[str]
     publish: list[str]
     volumes: list[str]
     wait: float
@@ -97,8 +102,11 @@ def fields_of(given: Terms) -> dict[str, object]:
         terms["rate_limits"] = limits
     if "volumes" in given:
         terms["volumes"] = mounts_of(given["volumes"])
-    if has_lists and not given.get("network"):
-        raise ValueError("allow and deny need network=True")
+    # Older nodes refuse `networks`, even if it is empty.
+    if joins := joins_of(given.get("join", []), given.get("aliases", [])):
+        terms["networks"] = joins
+    if has_lists and not (given.get("network") or joins):
+        raise ValueError("allow and deny need network=True or join")
     return {
         "name": given.get("name"),
         "env": env_of(given) or None,
@@ -167,6 +175,8 @@ class BaseMachine(ABC, Generic[N]):
         self.name: str | None = about.get("name")
         self.node: str | None = about.get("node")
         """In a cluster, the ID of the node on which the machine was last seen."""
+        self.private_address: str | None = about.get("private_address")
+        """The machine's address on its private networks, if it has joined any."""
         self.varied: dict[str, Any] = {}
         """The values from `vary` that `branch` assigned to this machine."""
         result = error_of(about["exec_error"]) if about.get("exec_error") else about.get("exec")

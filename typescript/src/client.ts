@@ -8,9 +8,9 @@ import { events, type EventsOptions, position } from "./events.js";
 import { Api, type Cancellable, type Connection, type Schemas } from "./http.js";
 import { Job, type JobOptions, jobRequest } from "./job.js";
 import { type About, idOf, Machine, Machines, throwFirst } from "./machine.js";
-import { forkFields, type Terms } from "./terms.js";
+import { forkFields, type JoinOptions, type Terms } from "./terms.js";
 
-export interface ForkOptions extends Terms, SourceOptions {
+export interface ForkOptions extends Terms, JoinOptions, SourceOptions {
   /** 1 by default. */
   count?: number;
   /** The owner; by default the caller's tenant. */
@@ -148,6 +148,23 @@ export class Client {
 
   async removeVolume(name: string): Promise<void> {
     await this.#api.call("delete", "/v1/volumes/{name}", { path: { name } });
+  }
+
+  /** Creates a private network, which forks can `join`. An internal one gives its members no way out. */
+  async createNetwork(name: string, { internal = false }: { internal?: boolean } = {}): Promise<Schemas["Network"]> {
+    return this.#api.call("put", "/v1/networks/{name}", { path: { name }, body: { is_internal: internal } });
+  }
+
+  /** Returns the private networks of the caller's tenants, with their members. */
+  async networks(): Promise<Schemas["Network"][]> {
+    const { networks, unheard } = await this.#api.call("get", "/v1/networks", {});
+    checkHeard(unheard, "machines");
+    return networks;
+  }
+
+  /** Removes a private network. It must have no running or paused members. */
+  async removeNetwork(name: string): Promise<void> {
+    await this.#api.call("delete", "/v1/networks/{name}", { path: { name } });
   }
 
   /**

@@ -21,4 +21,4 @@ export type {
   RunOptions,
   StreamOptions,
 } from "./machine.js";
-export type { Command, Resources, Terms } from "./terms.js";
+export type { Command, JoinOptions, Resources, Terms } from "./terms.js";

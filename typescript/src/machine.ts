@@ -46,7 +46,7 @@ export interface FirstResult extends Result {
 }
 
 /** @internal */
-export type About = Pick<Schemas["Child"], "id" | "name" | "node" | "exec" | "exec_error">;
+export type About = Pick<Schemas["Child"], "id" | "name" | "node" | "private_address" | "exec" | "exec_error">;
 
 export interface BranchOptions extends Terms {
   /** Number of children for each combination of values; 1 by default. */
@@ -95,6 +95,8 @@ export class Machine implements AsyncDisposable {
   readonly name: string | undefined;
   /** In a cluster, the ID of the node on which the machine was last seen. */
   node: string | undefined;
+  /** The machine's address on its private networks, if it has joined any. */
+  readonly privateAddress: string | undefined;
   /** The values from `vary` that `branch` assigned to this machine. */
   varied: Record<string, unknown> = {};
   /** The result of the `command` of the `fork` or `branch` that returned this machine. */
@@ -112,6 +114,7 @@ export class Machine implements AsyncDisposable {
     this.id = about.id;
     this.name = about.name ?? undefined;
     this.node = about.node ?? undefined;
+    this.privateAddress = about.private_address ?? undefined;
     const outcome = about.exec_error ? errorOf(about.exec_error) : about.exec;
     this.result = outcome ? firstResultOf(outcome) : undefined;
   }

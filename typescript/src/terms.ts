@@ -10,7 +10,7 @@ export interface Resources {
   /** Maximum private memory of each machine. */
   memoryLimitBytes?: number;
   network?: boolean;
-  /** Destinations that may be reached. With `allow`, `deny` defaults to all others. Both need `network`. */
+  /** Destinations that may be reached. With `allow`, `deny` defaults to all others. Both need `network`, or `join` in a fork. */
   allow?: string[];
   deny?: string[];
   /** Each is `NAME:/PATH`, `NAME:/PATH:ro` or `NAME:/PATH:cow`. */
@@ -47,14 +47,22 @@ export interface Terms extends Resources, Cancellable {
   waitMs?: number;
 }
 
+/** The private networks of a fork's machines. Branches and jobs cannot join any. */
+export interface JoinOptions {
+  /** Names of private networks. */
+  join?: string[];
+  /** Further DNS names of the machines, on all networks of `join`. */
+  aliases?: string[];
+}
+
 const FIRST_COMMAND_TIMEOUT_MS = 60_000;
 
 export function argumentsOf(command: Command): string[] {
   return typeof command === "string" ? ["/bin/sh", "-c", command] : [...command];
 }
 
-export function resourceFields({ network, allow, deny, volumes, cpuLimit, diskRate, networkRate }: Resources) {
-  if ((allow || deny) && !network) throw new TypeError("allow and deny need network: true");
+export function resourceFields({ network, allow, deny, volumes, cpuLimit, diskRate, networkRate }: Resources, isMember = false) {
+  if ((allow || deny) && !network && !isMember) throw new TypeError("allow and deny need network: true, or join in a fork");
   const deniesTheRest = !deny || (!deny.length && !!allow?.length);
   const cpuMillis = cpuLimit === undefined ? undefined : Math.round(cpuLimit * 1000);
   return {
@@ -64,9 +72,10 @@ export function resourceFields({ network, allow, deny, volumes, cpuLimit, diskRa
   } satisfies Schemas["Terms"];
 }
 
-export function forkFields(given: Terms): Schemas["BranchRequest"] {
+export function forkFields(given: Terms & JoinOptions): Schemas["BranchRequest"] {
   const { name, on, network, labels, publish } = given;
-  const terms = { labels, publish, lifetime_ms: given.lifetimeMs, at_end: given.atEnd, ...resourceFields(given) };
+  const networks = joinsOf(given);
+  const terms = { labels, publish, networks, lifetime_ms: given.lifetimeMs, at_end: given.atEnd, ...resourceFields(given, !!networks) };
   // Older nodes refuse `name`, `env` and `exec`, so they are sent only if given.
   const env = Object.keys(given.env ?? {}).length ? given.env : undefined;
   const limit = given.memoryLimitBytes ?? given.limitBytes;
@@ -77,6 +86,14 @@ function firstCommand({ command, user, timeoutMs }: Terms): Schemas["ExecRequest
   if (command !== undefined) return { command: argumentsOf(command), user: user ?? "", timeout_ms: timeoutMs ?? FIRST_COMMAND_TIMEOUT_MS };
   if (user || timeoutMs) throw new TypeError("timeoutMs and user need a command");
   return undefined;
+}
+
+function joinsOf({ join = [], aliases = [] }: JoinOptions): Schemas["NetworkJoin"][] | undefined {
+  if (!Array.isArray(join) || !Array.isArray(aliases)) throw new TypeError("join and aliases must be arrays");
+  if (aliases.length && !join.length) throw new TypeError("aliases need join");
+
+  // Older nodes refuse `networks`, even if it is empty.
+  return join.length ? join.map((name) => ({ name, aliases })) : undefined;
 }
 
 function mountOf(volume: string): Schemas["VolumeMount"] {

@@ -188,6 +188,33 @@ test("volumes, jobs and builds", async () => {
   await assert.rejects(client.deriveTemplate("derived", "py", { warm: "exit 3" }), /exited with status 3/);
 });
 
+test("private networks", async () => {
+  assert.ok((await client.createNetwork("typed", { internal: true })).is_internal);
+  {
+    await using member = (await client.fork("py", { join: ["typed"], aliases: ["db"] })).at(0);
+    const members = (await client.networks()).flatMap((network) => network.members);
+    assert.deepEqual(
+      members.map(({ machine, aliases, address }) => [machine, aliases, address]),
+      [[member.id, ["db"], member.privateAddress]],
+    );
+    await assert.rejects(client.removeNetwork("typed"), { code: "NETWORK_IN_USE" });
+  }
+
+  await client.removeNetwork("typed");
+  assert.deepEqual(await client.networks(), []);
+});
+
+test("networks are sent only if joined", async () => {
+  using fake = await fakeNode();
+  await fake.client.fork("py", { join: [], aliases: [] });
+  await fake.client.fork("py", { join: ["a"], aliases: ["db"], allow: ["example.com"] });
+  const [plain, joined] = fake.requests;
+  assert.ok(!("networks" in plain.terms));
+  assert.deepEqual(joined.terms.networks, [{ name: "a", aliases: ["db"] }]);
+
+  await assert.rejects(fake.client.fork("py", { aliases: ["db"] }), /aliases need join/);
+});
+
 test("names and variables", async () => {
   await using one = (await client.fork("py", { name: "one", env: { A: "a b" }, on: "node-0" })).at(0);
   assert.deepEqual([one.name, (await client.machine("one")).id], ["one", one.id]);

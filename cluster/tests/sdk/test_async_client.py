@@ -172,6 +172,16 @@ async def test_volumes_and_jobs(tmp_path: Path) -> None:
         await client.prepare("docker://127.0.0.1:1/none")
 
 
+async def test_private_networks() -> None:
+    network = await client.create_network("async")
+    assert not network.is_internal and await client.networks() == [network]
+
+    await client.remove_network("async")
+    with pytest.raises(farfork.Error) as refusal:
+        await client.fork("py", join=["async"])
+    assert refusal.value.code == "UNKNOWN_NETWORK"
+
+
 async def test_events_resume_after_a_broken_connection(tmp_path: Path) -> None:
     path, after = tmp_path / "socket", await client.event_position()
     stream = farfork.AsyncClient(path).events(after, types="machine")

@@ -231,6 +231,11 @@ def test_mcp() -> None:
         assert [result["stdout"] for result in results] == ["a; b Z {index}\n", "{input} Z {index}\n"]
         job = await call("job", template="py", command="sleep 600", inputs=[""], wait=0)
         assert not job["is_ended"] and await call("cancel_job", job=job["job"])
+        assert (await call("create_network", name="agents"))["is_internal"]
+        assert "internal" in (await call("create_network", fails=True, name="open", internal=False))["message"]
+        assert "internal" in (await call("fork", fails=True, template="py", networks=["open"]))["message"]
+        assert "agents" in [network["name"] for network in (await call("list_networks"))["networks"]]
+        await call("remove_network", name="agents")
         assert "template" in (await call("fork", fails=True))["message"]
         assert "name" in (await call("build_template", fails=True))["message"]
         tools = (await session.list_tools()).tools
@@ -452,6 +457,34 @@ def test_rate_limits() -> None:
         assert machine.info()["rate_limits"]["disk_bytes_per_second"] == 1 << 20
     with pytest.raises(farfork.Error, match="at least"):
         client.submit("py", 1, command="true", network_rate=1)
+
+
+def test_private_networks() -> None:
+    assert client.create_network("back", internal=True).is_internal
+    with client.fork("py", name="store", join=["back"], aliases=["db"]) as (member,):
+        assert member.private_address and member.private_address in member.run("busybox nslookup -type=a db").stdout
+        assert client.machine("store").private_address == member.private_address
+        (network,) = client.networks()
+        assert network.members == [farfork.NetworkMember(member.id, "store", ["db"], member.private_address, member.node)]
+        with pytest.raises(farfork.Error) as refusal:
+            client.remove_network("back")
+        assert refusal.value.code == "NETWORK_IN_USE"
+
+    client.remove_network("back")
+    assert client.networks() == []
+
+
+def test_networks_are_sent_only_if_joined(fake: FakeNode) -> None:
+    fake.client.fork("py", join=[], aliases=[])
+    fake.client.fork("py", join=["a", "b"], aliases=["db"], allow=["example.com"])
+    plain, joined = (request["terms"] for request in fake.requests)
+    assert "networks" not in plain
+    assert joined["networks"] == [{"name": "a", "aliases": ["db"]}, {"name": "b", "aliases": ["db"]}]
+
+    with pytest.raises(ValueError, match="aliases need join"):
+        fake.client.fork("py", aliases=["db"])
+    with pytest.raises(TypeError, match="must be lists"):
+        fake.client.fork("py", join="back")  # type: ignore[arg-type]
 
 
 def test_volumes(tmp_path: Path) -> None:

@@ -31,6 +31,10 @@ struct Stage {
 
 impl Stage {
     fn with(templates: &[&[&str]]) -> Self {
+        Self::with_node_flags(&[], templates)
+    }
+
+    fn with_node_flags(flags: &[&str], templates: &[&[&str]]) -> Self {
         let files = tempfile::tempdir().unwrap();
         succeeds(Command::new("sh").args(["-ec", CERTIFICATES]).current_dir(files.path()));
         let mut cluster = Cluster::unstarted("sdks", 2);
@@ -38,6 +42,7 @@ impl Stage {
         // A hundred machines and their clients compete with these nodes for CPU time.
         cluster.node_args = vec![linux::cpu(), "--e2b-plain".to_owned(), "--suspect-after=15s".to_owned()];
         cluster.node_args.push("--build-private-addresses".to_owned());
+        cluster.node_args.extend(flags.iter().map(|&flag| flag.to_owned()));
         // The tests of the hint for programs that need AVX use this model.
         cluster.node_args.push("--default-cpu-model=x86-64-v2".to_owned());
         for (flag, port) in [("e2b", 3000), ("https", 7443)] {
@@ -167,8 +172,8 @@ fn real_python_wheel_runs_its_examples_and_mcp_works() {
     if !is_root() {
         return println!("SKIPPED: SDKs, which take namespaces");
     }
-    let stage =
-        Stage::with(&[&["py", "--rootfs", "python", "--memory", "192MiB", "--main", "python3 /usr/lib/farfork/main.py"]]);
+    let template = ["py", "--rootfs", "python", "--memory", "192MiB", "--main", "python3 /usr/lib/farfork/main.py"];
+    let stage = Stage::with_node_flags(&["--guest-router"], &[&template]);
     let (pip, source) = (cached("python").join("bin/pip"), concat!(env!("CARGO_MANIFEST_DIR"), "/../python"));
     succeeds(stage.command(&pip).args(["wheel", "--no-index", "--no-build-isolation", source]));
     succeeds(stage.command(&pip).args(["install", "--no-index", "--find-links", ".", "--target", "installed", "farfork"]));
