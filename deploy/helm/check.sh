@@ -36,6 +36,20 @@ renders monitoring.podMonitor.enabled=true,monitoring.podMonitor.labels.team=a '
 renders 'backups.schedule=@daily,backups.destination=s3://a/$(b) "c"' '"s3://a/$$(b) \"c\""'
 renders podAnnotations=null,voters.resources=null,voters.nodeSelector=null,workers.extraArgs=null 'kind: StatefulSet'
 renders 'guestNetwork.closed={203.0.113.0/24}' --guest-close=34.118.224.0/20
+router=guestNetwork.router=true
+renders "$router,privileged=false" --guest-router
+! printf %s "$output" | grep -qE -- '--guest-(network|nat)|privileged: true' || fail "the router is given taps or privileges"
+renders "$router,guestNetwork.open={10.96.0.9/32}" --guest-open=10.96.0.9/32
+renders "$router,guestNetwork.proxySecret=proxy" 'FARFORK_GUEST_PROXY, valueFrom: { secretKeyRef: { name: "proxy", key: url } }'
+renders "$router,guestNetwork.proxySecret=proxy,guestNetwork.proxyByName=true" --guest-proxy-by-name
+# `helm upgrade --reuse-values` of an older release lacks these values.
+renders guestNetwork.router=null,guestNetwork.proxySecret=null,guestNetwork.proxyByName=null --guest-nat
+refuses "$router,guestNetwork.enabled=false" guestNetwork.enabled=true
+refuses "$router,guestNetwork.range=10.90.0.0/16" 'is for taps'
+refuses guestNetwork.proxySecret=proxy guestNetwork.router=true
+refuses "$router,guestNetwork.proxySecret=http://proxy.example" proxySecret
+refuses "$router,guestNetwork.proxyByName=true" guestNetwork.proxySecret
+refuses "$router,workers.extraArgs={--guest-proxy=http://proxy.example}" extraArgs
 refuses image.repository=registry.example/farfork:1 repository
 refuses voters.resources.limit.memory=8Gi limit
 refuses 'workers.extraArgs={--cpu=soft}' extraArgs

@@ -11,16 +11,21 @@ case ${1:---} in
     fi
     # The passphrase is beside the data, so that one volume keeps both.
     [ -e "$FARFORK_DATA/cluster.json" ] || farfork cluster init --name node-1 --advertise 127.0.0.1:7117 >/dev/null
-    if [ -w /dev/net/tun ] && [ -w /proc/sys/net/ipv4/ip_forward ] && nft list tables >/dev/null 2>&1; then
-        export FARFORK_GUEST_NETWORK="${FARFORK_GUEST_NETWORK:-198.19.0.0/17}"
-        set -- --guest-nat "$@"
-    fi
+    case " $* " in
+    *" --guest-router "*) ;; # conflicts with taps
+    *)
+        if [ -w /dev/net/tun ] && [ -w /proc/sys/net/ipv4/ip_forward ] && nft list tables >/dev/null 2>&1; then
+            export FARFORK_GUEST_NETWORK="${FARFORK_GUEST_NETWORK:-198.19.0.0/17}"
+            set -- --guest-nat "$@"
+        fi
+        ;;
+    esac
     set -- node --listen 127.0.0.1:7117 "$@"
     ;;
 esac
 
 # Kubernetes' API may have a public address, and some providers give it by name.
-case " $* " in " node "*"--guest-nat "*)
+case " $* " in " node "*"--guest-nat "* | " node "*"--guest-router "*)
     if [ -n "${KUBERNETES_SERVICE_HOST:-}" ]; then
         addresses=$(getent ahostsv4 "$KUBERNETES_SERVICE_HOST") || {
             echo "error: cannot keep guests from Kubernetes' API: $KUBERNETES_SERVICE_HOST has no IPv4 address" >&2

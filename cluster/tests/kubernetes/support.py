@@ -50,8 +50,8 @@ def farfork_json(arguments, pod="farfork-voter-0"):
     return json.loads(farfork(f"--output json {arguments}", pod))
 
 
-def guest(machine, script):
-    return farfork(f"exec {machine} sh -ec {shlex.quote(script)}")
+def guest(machine, script, pod="farfork-voter-0"):
+    return farfork(f"exec {machine} sh -ec {shlex.quote(script)}", pod)
 
 
 def install(release, settings):

@@ -47,8 +47,8 @@ def workers():
     return get("statefulset farfork-worker")["status"].get("readyReplicas")
 
 
-def reaches(machine, host, port):
-    return guest(machine, f"nc -w 3 {host} {port} -e true && echo yes || echo no") == "yes"
+def reaches(machine, host, port, pod="farfork-voter-0"):
+    return guest(machine, f"nc -w 3 {host} {port} -e true && echo yes || echo no", pod) == "yes"
 
 
 def test_install_forms_a_cluster_that_fits_its_pods():
@@ -215,9 +215,21 @@ def test_uninstall_leaves_only_data_and_a_new_install_continues():
     wait_until(lambda: not leftovers())
 
 
+def assert_router_reaches_the_internet_but_not_kubernetes(pod):
+    serve((INTERNET, 8080), lambda _, body: body)
+    machine = farfork("fork base --network -q", pod)
+    assert "198.18.11.1" in guest(machine, "nslookup -type=a kubernetes.default.svc.cluster.local", pod)
+    guest(machine, f"ping -c 1 {INTERNET}", pod)
+    assert reaches(machine, INTERNET, 8080, pod)
+    for host, port in [("198.18.11.1", 443), (HOST, 6443), (address(pod), 7119)]:
+        assert not reaches(machine, host, port, pod)
+    farfork(f"kill {machine}", pod)
+
+
 def test_nodes_work_without_privileges():
-    install("plain", "privileged=false,guestNetwork.enabled=false,voters.replicas=1,workers.replicas=1")
+    install("plain", "privileged=false,guestNetwork.router=true,voters.replicas=1,workers.replicas=1")
     run("helm test plain")
+    assert_router_reaches_the_internet_but_not_kubernetes("plain-farfork-voter-0")
     machine = farfork("fork base --on plain-farfork-worker-0 -q", "plain-farfork-voter-0")
     evict("plain-farfork-worker-0")
     wait_until(is_rolled_out)

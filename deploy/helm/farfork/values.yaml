@@ -43,7 +43,7 @@ workers:
 # No two voters share a host, and no two workers. With false they may, if there are too few hosts.
 onePodPerHost: true
 
-# With false, nodes run as an ordinary user without capabilities: no KVM, no guest network, and no cgroup for each machine.
+# With false, nodes run as an ordinary user without capabilities: no KVM, no taps (see guestNetwork.router), and no cgroup for each machine.
 privileged: true
 
 # `auto` uses KVM where a host has it, and otherwise the software CPU. Or `kvm`, or `soft`.
@@ -60,7 +60,9 @@ existingSecret: ""
 
 guestNetwork:
   enabled: true
-  # Private to each pod. It must not overlap the ranges of pods, Services or hosts.
+  # Connect guests through the router in user space, which needs no privileges, instead of through taps and nftables.
+  router: false
+  # For taps only. Private to each pod. It must not overlap the ranges of pods, Services or hosts.
   range: 198.19.0.0/17
   # Private ranges that guests may reach, such as the address of a Service.
   open: []
@@ -68,6 +70,10 @@ guestNetwork:
   closed: []
   # Also close 34.118.224.0/20, the public range of GKE's Services.
   closeGkeServices: true
+  # For the router only. A Secret whose key `url` is http://[USER:PASSWORD@]HOST[:PORT], an HTTP proxy for guests' TCP to the internet.
+  proxySecret: ""
+  # Send that proxy names instead of addresses. It must then itself refuse internal addresses.
+  proxyByName: false
 
 bucket:
   # s3://BUCKET/PREFIX, the store's durable tier.

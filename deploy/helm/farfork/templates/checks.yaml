@@ -3,8 +3,22 @@
 {{- if and (not .privileged) (eq .cpu "kvm") }}
 {{- fail "cpu=kvm needs privileged=true" }}
 {{- end }}
-{{- if and (not .privileged) .guestNetwork.enabled }}
-{{- fail "the guest network needs privileged=true: set guestNetwork.enabled=false" }}
+{{- if and (not .privileged) .guestNetwork.enabled (not .guestNetwork.router) }}
+{{- fail "a guest network with taps needs privileged=true: set guestNetwork.router=true, or guestNetwork.enabled=false" }}
+{{- end }}
+{{- with .guestNetwork }}
+{{- if and .router (not .enabled) }}
+{{- fail "guestNetwork.router needs guestNetwork.enabled=true" }}
+{{- end }}
+{{- if and .router (ne .range "198.19.0.0/17") }}
+{{- fail "guestNetwork.range is for taps, and conflicts with guestNetwork.router: leave it at its default, 198.19.0.0/17" }}
+{{- end }}
+{{- if and .proxySecret (not .router) }}
+{{- fail "guestNetwork.proxySecret needs guestNetwork.router=true, because traffic from taps cannot use a proxy" }}
+{{- end }}
+{{- if and .proxyByName (not .proxySecret) }}
+{{- fail "guestNetwork.proxyByName needs guestNetwork.proxySecret" }}
+{{- end }}
 {{- end }}
 {{- if and .gateway.enabled (not .gateway.tlsSecret) (not .gateway.plainHttp) }}
 {{- fail "the gateway needs gateway.tlsSecret, or gateway.plainHttp=true behind a proxy that terminates TLS" }}
@@ -13,7 +27,7 @@
 {{- fail "workers.autoscaling.minReplicas is above maxReplicas" }}
 {{- end }}
 {{- range concat (default list .voters.extraArgs) (default list .workers.extraArgs) }}
-{{- if regexMatch "^--(log|listen|monitor|cpu|on-stop|preserve-timeout|join-secret-file|guest-network|guest-nat|store-bucket|https|e2b)(=|$)" . }}
+{{- if regexMatch "^--(log|listen|monitor|cpu|on-stop|preserve-timeout|join-secret-file|guest-network|guest-nat|guest-router|guest-proxy|guest-proxy-by-name|store-bucket|https|e2b)(=|$)" . }}
 {{- fail (printf "extraArgs has %s, which the chart sets from its values" .) }}
 {{- end }}
 {{- end }}

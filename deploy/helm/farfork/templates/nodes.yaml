@@ -83,8 +83,19 @@ spec:
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ quote . }}
       {{- end }}
-      {{- if not .Values.privileged }}
-      securityContext: { runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532, fsGroupChangePolicy: OnRootMismatch }
+      {{- if or (not .Values.privileged) .Values.guestNetwork.router }}
+      securityContext:
+        {{- if not .Values.privileged }}
+        runAsNonRoot: true
+        runAsUser: 65532
+        runAsGroup: 65532
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        {{- end }}
+        {{- if .Values.guestNetwork.router }}
+        # Lets the node relay guests' pings. It applies only to the pod, and Kubernetes allows it by default.
+        sysctls: [{ name: net.ipv4.ping_group_range, value: {{ ternary "0 0" "65532 65532" .Values.privileged | quote }} }]
+        {{- end }}
       {{- end }}
       affinity:
         podAntiAffinity:
@@ -139,8 +150,15 @@ spec:
             - --join-secret-file=/etc/farfork/secrets/join-secret
             {{- end }}
             {{- if .Values.guestNetwork.enabled }}
+            {{- if .Values.guestNetwork.router }}
+            - --guest-router
+            {{- else }}
             - --guest-network={{ .Values.guestNetwork.range }}
             - --guest-nat
+            {{- end }}
+            {{- if .Values.guestNetwork.proxyByName }}
+            - --guest-proxy-by-name
+            {{- end }}
             # The host stays closed even if its address is public, or in an open range. The image does the same for the API.
             - --guest-close=$(HOST_IP)/32
             {{- if .Values.guestNetwork.closeGkeServices }}
@@ -183,6 +201,9 @@ spec:
             - { name: HOME, value: /tmp }
             - { name: FARFORK_SOCKET, value: /run/farfork/node/farfork.sock }
             - { name: FARFORK_CA_PASSPHRASE_FILE, value: /etc/farfork/secrets/ca-passphrase }
+            {{- with .Values.guestNetwork.proxySecret }}
+            - { name: FARFORK_GUEST_PROXY, valueFrom: { secretKeyRef: { name: {{ quote . }}, key: url } } }
+            {{- end }}
             {{- range .Values.extraEnv }}
             - {{ toJson . }}
             {{- end }}

@@ -18,6 +18,12 @@ farfork_store_bucket_env: {}
 farfork_store_bucket_region:
 # Public keys, one of which must have signed a template that is pulled from a registry. The same for all hosts.
 farfork_template_keys: []
+# Whether guests can reach the internet through the router in user space, which changes nothing on the host.
+farfork_guest_router: false
+# HTTP proxy for guests' TCP to the internet, as http://[USER:PASSWORD@]HOST[:PORT]. Needs the router. Keep a password in Ansible Vault.
+farfork_guest_proxy: ""
+# Whether that proxy is sent names instead of addresses. It must then itself refuse internal addresses.
+farfork_guest_proxy_by_name: false
 # Additional flags for `farfork node`, as one string.
 farfork_flags: ""
 

@@ -28,6 +28,16 @@
         otherwise: a label in farfork_labels is empty or contains a space, a quote or a backslash
       - holds: "{{ farfork_flags is not search('[\"\\\\\\n]') }}"
         otherwise: farfork_flags contains a quote, a backslash or a newline, which the service's environment file does not support
+      - holds: "{{ not farfork_guest_router | bool or farfork_flags is not search('--guest-(network|nat|router)') }}"
+        otherwise: farfork_guest_router conflicts with --guest-network, --guest-nat and --guest-router in farfork_flags (remove those flags)
+      - holds: "{{ farfork_flags is not search('--guest-proxy[ =]') }}"
+        otherwise: every user of the host could read --guest-proxy in farfork_flags (set farfork_guest_proxy instead)
+      - holds: "{{ farfork_guest_router | bool or not farfork_has_proxy }}"
+        otherwise: farfork_guest_proxy needs farfork_guest_router
+      - holds: "{{ not farfork_has_proxy or farfork_guest_proxy | string is match(farfork_proxy_pattern) }}"
+        otherwise: farfork_guest_proxy must begin with http://, and any spaces, quotes or backslashes in it must be percent-encoded
+      - holds: "{{ farfork_has_proxy or not farfork_guest_proxy_by_name | bool }}"
+        otherwise: farfork_guest_proxy_by_name needs farfork_guest_proxy
       - holds: "{{ farfork_host.machine == 'x86_64' }}"
         otherwise: farfork requires x86-64, but this host is {{ farfork_host.machine }}
       - holds: "{{ farfork_host.ahead | int | abs < 60 }}"

@@ -15,7 +15,33 @@
       - "{{ '--store-limit ' ~ farfork_store_limit if farfork_store_limit else '' }}"
       - "{{ '--store-bucket ' ~ farfork_store_bucket if farfork_store_bucket else '' }}"
       - "{{ farfork_template_keys | map('regex_replace', '^', '--template-key ') | join(' ') }}"
+      - "{{ '--guest-router' if farfork_guest_router | bool else '' }}"
+      - "{{ '--guest-proxy-by-name' if farfork_guest_proxy_by_name | bool else '' }}"
       - "{{ farfork_flags }}"
+
+- name: Create the directory of the node's secrets
+  ansible.builtin.file:
+    path: /etc/farfork
+    state: directory
+    mode: "0755"
+  when: farfork_has_proxy or farfork_bucket_variables | length > 0
+
+- name: Remove the URL of the guests' proxy
+  ansible.builtin.file:
+    path: /etc/farfork/guest-proxy.env
+    state: absent
+  when: not farfork_has_proxy
+
+- name: Write the URL of the guests' proxy
+  ansible.builtin.copy:
+    content: |
+      # Written by Ansible. Changes take effect when the node restarts.
+      FARFORK_GUEST_PROXY={{ farfork_guest_proxy }}
+    dest: /etc/farfork/guest-proxy.env
+    mode: "0600"
+  when: farfork_has_proxy
+  diff: false
+  no_log: true
 
 - name: Remove the bucket's variables
   ansible.builtin.file:
@@ -36,11 +62,6 @@
         quiet: true
       vars:
         pattern: '^AWS_[A-Z0-9_]+=[^\s\x22\x27\x5c]+\Z'
-    - name: Create the directory of the node's secrets
-      ansible.builtin.file:
-        path: /etc/farfork
-        state: directory
-        mode: "0755"
     - name: Write the bucket's variables
       ansible.builtin.copy:
         content: |

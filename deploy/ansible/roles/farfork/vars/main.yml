@@ -16,6 +16,10 @@ farfork_bucket_variables: >-
   if farfork_store_bucket_region and not farfork_store_bucket_env | select('search', 'REGION|ENDPOINT') | list
   else farfork_store_bucket_env }}
 
+farfork_has_proxy: "{{ farfork_guest_proxy | default('', true) | length > 0 }}"
+# systemd would interpret spaces, quotes and backslashes in the environment file.
+farfork_proxy_pattern: '^http://[^\s\x22\x27\x5c]+\Z'
+
 # From the last output of `farfork node ls`: all rows, and this node's row.
 farfork_rows: "{{ (farfork_nodes.stdout | default('{}', true) | from_json).nodes | default([]) }}"
 farfork_row: "{{ farfork_rows | selectattr('name', 'equalto', inventory_hostname) | first | default({}) }}"
