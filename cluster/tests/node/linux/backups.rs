@@ -57,7 +57,7 @@ fn real_cluster_of_three_is_restored_into_one_node() {
     // With this many cores, several threads send and receive pages.
     cluster.node_args.push("--cores=32".to_owned());
     echo_authorization(cluster.run_on(4, || TcpListener::bind((address, 80)).unwrap()));
-    super::nat::name_server(cluster.run_on(3, || std::net::UdpSocket::bind("127.0.0.1:5353").unwrap()), address);
+    super::world::name_server(cluster.run_on(3, || std::net::UdpSocket::bind("127.0.0.1:5353").unwrap()), address);
     cluster.init(0);
     (1..3).for_each(|host| cluster.add_node(host, host == 1));
     cluster.wait_for_nodes(3, 2);

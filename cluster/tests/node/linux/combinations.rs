@@ -167,7 +167,7 @@ impl Stage {
         for host in 0..2 {
             on(host, format!("ip route add 203.0.113.0/24 via {}", cluster.host_address(2)));
             let socket = cluster.run_on(host, || UdpSocket::bind("127.0.0.1:5353").unwrap());
-            super::nat::name_server(socket, ALLOWED.parse().unwrap());
+            super::world::name_server(socket, ALLOWED.parse().unwrap());
         }
         let flags =
             "--guest-network=10.90.0.0/24 --guest-nat --guest-dns=127.0.0.1:5353 --on-stop=preserve --suspect-after=15s";

@@ -230,7 +230,7 @@ fn real_effects_are_recorded_and_one_branch_wins_each_claim() {
     let cluster = cluster.joined(3);
     let std::net::IpAddr::V4(address) = server else { panic!("{server}") };
     (0..2).for_each(|host| {
-        super::nat::name_server(cluster.run_on(host, || std::net::UdpSocket::bind("127.0.0.1:5353").unwrap()), address)
+        super::world::name_server(cluster.run_on(host, || std::net::UdpSocket::bind("127.0.0.1:5353").unwrap()), address)
     });
     let listener = cluster.run_on(2, || TcpListener::bind("0.0.0.0:25").unwrap());
     std::thread::spawn(move || {

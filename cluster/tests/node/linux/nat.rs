@@ -1,4 +1,4 @@
-//! Guest egress through NAT, and published ports. A second network namespace stands in for the internet.
+//! Taps and the host's firewall, and published ports. A second network namespace stands in for the internet.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
@@ -6,14 +6,13 @@ use std::net::{TcpListener, TcpStream, UdpSocket};
 use chaos::network::{Host, Network};
 use serde_json::Value;
 
-use super::network::{NET, gateway};
+use super::network::NET;
+use super::world::name_server;
 use super::{BASE, exec, node_with, provide, sh};
 use crate::support::eventually;
 
-/// Addresses in the second namespace: two public ones, one that the node blocks, and a private one that the node allows.
+/// Public addresses in the second namespace.
 const PUBLIC: [&str; 2] = ["203.0.113.1", "203.0.113.2"];
-const CLOSED: &str = "203.0.113.3";
-const OPENED: &str = "10.77.9.9";
 
 fn on(host: &Host, script: &str) -> String {
     let said = host.command("sh").args(["-ec", script]).output().unwrap();
@@ -31,42 +30,23 @@ fn mirror(host: &Host) {
     });
 }
 
-/// Starts a DNS server that resolves every name to one address.
-pub(super) fn name_server(socket: UdpSocket, address: std::net::Ipv4Addr) {
-    std::thread::spawn(move || {
-        let mut query = [0; 512];
-        while let Ok((len, from)) = socket.recv_from(&mut query) {
-            let mut answer = query[..len].to_vec();
-            answer[2..4].copy_from_slice(&[0x81, 0x80]);
-            if answer.ends_with(&[0, 1, 0, 1]) {
-                answer[7] = 1;
-                answer.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4].into_iter().chain(address.octets()));
-            }
-            socket.send_to(&answer, from).unwrap();
-        }
-    });
-}
-
 #[test]
-fn real_guests_reach_the_internet_by_name_and_nothing_else() {
+fn real_firewall_rules_survive_a_flush_and_leave_with_their_node() {
     let network = Network::new("nat", 2).unwrap();
     if let Some(why) = network.why_shared() {
         return println!("SKIPPED: {why}");
     }
     let (host, world) = (network.host(0), network.host(1));
     let [own, private] = [host, world].map(|host| host.address().to_string());
-    for address in [PUBLIC[0], PUBLIC[1], CLOSED, OPENED] {
+    for address in PUBLIC {
         on(world, &format!("ip address add {address}/32 dev lo"));
         on(host, &format!("ip route add {address}/32 via {private}"));
     }
     on(host, "echo 0 >/proc/sys/net/ipv4/ip_forward");
-    [host, world].into_iter().for_each(mirror);
+    mirror(world);
     name_server(host.run_in(|| UdpSocket::bind("127.0.0.1:5353").unwrap()), PUBLIC[1].parse().unwrap());
     // The guest address range has room for only four guests, so this test makes the node reuse addresses.
-    let flags = format!(
-        "--guest-network=10.90.0.0/28 --guest-nat --guest-dns=127.0.0.1:5353 --guest-open={OPENED}/32 --guest-close={CLOSED}/32"
-    );
-    let mut node = host.run_in(|| super::node(&flags.split(' ').collect::<Vec<_>>()));
+    let mut node = host.run_in(|| super::node(&["--guest-network=10.90.0.0/28", "--guest-nat", "--guest-dns=127.0.0.1:5353"]));
     provide(&node, NET);
     let fork = |more: &[&str]| {
         let child = node.json(&[&["fork", NET.name, "--network"], more].concat())["children"][0].take();
@@ -76,10 +56,6 @@ fn real_guests_reach_the_internet_by_name_and_nothing_else() {
 
     let [free, address] = fork(&[]);
     assert_eq!(sh(&node, &free, "nc any.test 80"), own, "the guest is masqueraded");
-    assert!(
-        sh(&node, &free, &format!("nslookup any.test {} || true", PUBLIC[0])).contains(PUBLIC[1]),
-        "queries to any DNS server are answered"
-    );
     assert_eq!(on(host, "cat /proc/sys/net/ipv6/conf/ff*/disable_ipv6 || echo 1").lines().find(|line| *line != "1"), None);
     sh(&node, &free, "nc -ll -p 80 -e echo here >/dev/null 2>&1 &");
     eventually("the host reaches the guest", || host.run_in(|| TcpStream::connect((address.as_str(), 80))).is_ok());
@@ -87,27 +63,20 @@ fn real_guests_reach_the_internet_by_name_and_nothing_else() {
     let from_outside =
         || TcpStream::connect_timeout(&format!("{address}:80").parse().unwrap(), std::time::Duration::from_secs(1));
     assert!(world.run_in(from_outside).is_err());
-    // An allow list cannot open an address that the node blocks.
-    let [greedy, its_address] = fork(&["--allow", "0.0.0.0/0"]);
-    for machine in [&free, &greedy] {
-        assert!(reaches(machine, PUBLIC[0]) && reaches(machine, OPENED));
-        for closed in [&own, &private, &gateway(&its_address), CLOSED] {
-            assert!(!reaches(machine, closed), "{closed}");
-        }
-    }
-    assert!(!reaches(&greedy, &address), "another guest");
 
-    let ([denied, _], [named, _]) = (fork(&["--deny", PUBLIC[0]]), fork(&["--allow", "*.good.test"]));
-    assert_eq!(PUBLIC.map(|to| reaches(&denied, to)), [false, true]);
-    assert_eq!([PUBLIC[1], "a.good.test", "bad.test", PUBLIC[0]].map(|to| reaches(&named, to)), [false, true, false, false]);
+    let [denied, _] = fork(&["--deny", PUBLIC[0]]);
+    let [named, _] = fork(&["--allow", "*.good.test"]);
+    assert!(reaches(&named, "a.good.test"));
     for mishap in ["nft flush ruleset", "nft flush table ip farfork_0a5a0000"] {
         on(host, mishap);
         eventually("the rules are back", || on(host, "nft list ruleset").contains("masquerade"));
         assert!(on(host, "nft list tables").contains("farfork_no_router"));
     }
-    assert_eq!(PUBLIC.map(|to| reaches(&named, to)), [false, true]);
+    for machine in [&denied, &named] {
+        assert_eq!(PUBLIC.map(|to| reaches(machine, to)), [false, true]);
+    }
 
-    node.json(&["kill", &greedy, &denied, &named]);
+    node.json(&["kill", &denied, &named]);
     eventually("the tap interfaces are gone", || on(host, "ls /proc/sys/net/ipv4/conf").matches("ff0a5a").count() == 1);
     assert!([fork(&[]), fork(&[]), fork(&[])].iter().all(|[machine, _]| reaches(machine, PUBLIC[0])), "no list is inherited");
     node.json(&["kill", "--all"]);

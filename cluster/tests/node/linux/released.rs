@@ -9,6 +9,7 @@ use chaos::network::Network;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use super::world::{ECHO_PORT, echo_server};
 use super::{in_time, sh};
 use crate::cluster::stage::Cluster;
 use crate::stored::{Archive, Stored};
@@ -183,6 +184,30 @@ fn real_data_directory_and_exports_of_the_fourth_release_run() {
     node.json(&["volume", "import", "copy", node.path().join("home.volume").to_str().unwrap()]);
     let reader = ids(&node.json(&["fork", "imported", "--volume", "copy:/data:ro"])["children"]).remove(0);
     assert_eq!(sh(&node, &reader, "cat /data/file"), "written");
+}
+
+/// The kernel and the agent of that release cannot destroy a connection.
+#[test]
+fn real_branch_of_a_released_template_is_reset_at_its_next_send() {
+    let network = Network::new("fourthreset", 1).unwrap();
+    if let Some(why) = network.why_shared() {
+        return println!("SKIPPED: {why}");
+    }
+    network.host(0).run_in(|| echo_server(&[], ECHO_PORT));
+    let flags = ["--guest-router", "--guest-dns=127.0.0.1:5353", "--guest-open-host=127.0.0.1"];
+    let node = FOURTH.start(&network, FOURTH.unpack(), &flags);
+    in_time("the node serves its templates", || node.cli(&["explain", "box"]).code == Some(0));
+
+    let parent = ids(&node.json(&["fork", "box", "--network"])["children"]).remove(0);
+    let wait_for = |file: &str| format!("until test -s /tmp/{file}; do sleep 0.1; done");
+    let client =
+        format!("echo one; read a; echo $a >/tmp/first; {}; echo two; read b; echo read $b >/tmp/second", wait_for("send"));
+    let connect = format!("nc host.farfork.internal {ECHO_PORT} -e sh -c '{client}' >/dev/null 2>&1 &");
+    assert_eq!(sh(&node, &parent, &format!("{connect} {}; cat /tmp/first", wait_for("first"))), "one");
+
+    let branch = ids(&node.json(&["branch", &parent, "--network"])["children"]).remove(0);
+    let send = format!("echo now >/tmp/send; {}; cat /tmp/second", wait_for("second"));
+    assert_eq!([&branch, &parent].map(|machine| sh(&node, machine, &send)), ["read", "read two"]);
 }
 
 /// Uses the paused machine, its checkpoint, the template, the volume, the job and Docker's records.

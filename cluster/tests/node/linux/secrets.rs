@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use super::disks::only_child;
+use super::world::Uplink;
 use super::{BASE, Shared, exec, provide, provide_with, sh, stock_debian};
 use crate::cluster::stage::Cluster;
 use crate::support::Node;
@@ -98,21 +99,28 @@ fn authority_is_trusted_but_never_stored(node: &Node, machine: &str) {
 
 #[test]
 fn real_secrets_reach_their_hosts_and_never_a_guest() {
+    assert_secrets_reach_only_their_hosts(Uplink::Taps);
+}
+
+#[test]
+fn real_secrets_reach_their_hosts_through_the_router() {
+    assert_secrets_reach_only_their_hosts(Uplink::Router);
+}
+
+fn assert_secrets_reach_only_their_hosts(uplink: Uplink) {
     let (mut cluster, files) = (Cluster::unstarted("keys", 3), tempfile::tempdir().unwrap());
     if !cluster.is_isolated() {
         return println!("SKIPPED: NAT takes network namespaces");
     }
     assert!(Command::new("sh").args(["-ec", CERTIFICATES]).current_dir(&files).output().unwrap().status.success());
     let std::net::IpAddr::V4(address) = cluster.host_address(2) else { panic!("the hosts have IPv4 addresses") };
-    let flags = format!(
-        "--guest-network=10.90.0.0/24 --guest-nat --guest-dns=127.0.0.1:5353 --guest-open={address}/32 --e2b=127.0.0.1:3000"
-    );
+    let flags = format!("{} --guest-dns=127.0.0.1:5353 --guest-open={address}/32 --e2b=127.0.0.1:3000", uplink.flags());
     cluster.node_args = flags.split(' ').map(str::to_owned).chain([super::cpu(), "--suspect-after=15s".to_owned()]).collect();
     cluster.node_env.push(("SSL_CERT_FILE", files.path().join("ca.pem")));
     let cluster = cluster.joined(1);
     // On the third node, the names lead to the node's own host.
     for host in 0..3 {
-        super::nat::name_server(cluster.run_on(host, || std::net::UdpSocket::bind("127.0.0.1:5353").unwrap()), address);
+        super::world::name_server(cluster.run_on(host, || std::net::UdpSocket::bind("127.0.0.1:5353").unwrap()), address);
     }
     let mut server = cluster.program(2, "python3");
     let mut server =
