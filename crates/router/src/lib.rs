@@ -9,7 +9,7 @@
 //!                                      └──────▶ link ──▶ tcp, packets    to the node's sockets
 //! ```
 //!
-//! Only `process` and `channel` do I/O. The other modules get their sockets, time and randomness from the caller.
+//! Only `process`, `channel` and `testing` do I/O. The other modules get their sockets, time and randomness from the caller.
 
 #![forbid(unsafe_code)]
 
@@ -19,6 +19,7 @@ pub mod dns;
 mod fragments;
 pub mod frames;
 mod link;
+mod merging;
 mod packets;
 pub mod process;
 pub mod protocol;

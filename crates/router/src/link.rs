@@ -31,7 +31,7 @@ pub const FLOWS_MAX: usize = STREAMS_MAX + DATAGRAM_FLOWS_MAX;
 const OPENS_PER_TICK: usize = 1024;
 /// No flow is opened while this many messages wait for the node.
 const REQUESTS_MAX: usize = 1 << 16;
-/// Maximum memory for a guest's packets that wait for their sockets, in bytes.
+/// Maximum memory for a guest's packets that wait for their sockets, in bytes. No flow is opened while it is used up.
 const HELD_BYTES_MAX: usize = 2 << 20;
 /// Time after which a flow of datagrams is closed if it is not used.
 const DATAGRAM_TIMEOUT: Duration = Duration::from_secs(120);
@@ -88,6 +88,12 @@ struct Usage {
     buffer_bytes: usize,
     held_bytes: usize,
     opens_since_tick: usize,
+}
+
+impl Usage {
+    fn may_hold(&self) -> bool {
+        self.held_bytes < HELD_BYTES_MAX
+    }
 }
 
 struct Flow<S> {
@@ -151,7 +157,7 @@ impl<S: Socket> Link<S> {
         match &mut flow.state {
             State::Opening(held) if segment.is_none() => hold(held, packet, &mut self.usage),
             // The guest may have given up, and chosen the same port for a new connection with another sequence number.
-            State::Opening(held) if is_syn => {
+            State::Opening(held) if is_syn && self.usage.may_hold() => {
                 self.usage.held_bytes -= held_bytes(&std::mem::take(held));
                 hold(held, packet, &mut self.usage);
             }
@@ -164,10 +170,7 @@ impl<S: Socket> Link<S> {
                 }
             }
             State::Stream(connection) => {
-                connection.receive(
-                    packet.as_ref(),
-                    &mut Context { stack: &mut shared.stack, output: &mut self.output, now: self.now },
-                );
+                connection.receive(packet, &mut Context { stack: &mut shared.stack, output: &mut self.output, now: self.now });
                 flow.schedule(serial, &mut self.ready);
             }
             State::Datagrams(socket) => match socket.write(packets::datagram_of(packet)) {
@@ -185,7 +188,7 @@ impl<S: Socket> Link<S> {
         if self.settings.exit != Exit::Sockets || is_stream && self.usage.streams >= STREAMS_MAX {
             return self.refuse(Refusal::Denied, packet, shared);
         }
-        if self.usage.opens_since_tick >= OPENS_PER_TICK || shared.requests.len() >= REQUESTS_MAX {
+        if self.usage.opens_since_tick >= OPENS_PER_TICK || shared.requests.len() >= REQUESTS_MAX || !self.usage.may_hold() {
             return;
         }
         self.usage.opens_since_tick += 1;
@@ -232,7 +235,7 @@ impl<S: Socket> Link<S> {
 
                 let mut context = Context { stack: &mut shared.stack, output: &mut self.output, now: self.now };
                 for packet in waiting {
-                    connection.receive(packet.as_ref(), &mut context);
+                    connection.receive(&packet, &mut context);
                 }
                 flow.state = State::Stream(Box::new(connection));
                 flow.schedule(serial, &mut self.ready);
@@ -307,6 +310,7 @@ impl<S: Socket> Link<S> {
     pub(crate) fn drop_flows(&mut self, shared: &mut Shared) {
         let mut fresh = Self::new(self.id, self.settings.clone());
         fresh.next_serial = self.next_serial;
+        fresh.output.guest_mac = self.output.guest_mac;
         fresh.is_scheduled = self.is_scheduled;
         fresh.usage.opens_since_tick = self.usage.opens_since_tick;
 
@@ -444,7 +448,7 @@ impl<S> Flow<S> {
 
 /// Keeps a packet until its flow has a socket, unless too many wait.
 fn hold(held: &mut Vec<Vec<u8>>, packet: &Ipv4Packet<&[u8]>, usage: &mut Usage) {
-    if usage.held_bytes < HELD_BYTES_MAX {
+    if usage.may_hold() {
         held.push(packet.as_ref().to_vec());
         usage.held_bytes += held_bytes(&held[held.len() - 1..]);
     }

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 
 use smoltcp::phy::ChecksumCapabilities;
 use smoltcp::wire::{
-    Icmpv4DstUnreachable, Icmpv4Message, Icmpv4Packet, IpProtocol, Ipv4Packet, Ipv4Repr, TcpPacket, UdpPacket,
+    Icmpv4DstUnreachable, Icmpv4Message, Icmpv4Packet, IpProtocol, Ipv4Packet, Ipv4Repr, TcpPacket, UdpPacket, checksum,
 };
 
 use crate::addresses::ROUTER_MAC;
@@ -110,6 +110,30 @@ pub(crate) fn tcp_probe(key: FlowKey, guest: Ipv4Addr) -> Vec<u8> {
     segment.set_syn(true);
     segment.fill_checksum(&(*key.destination.ip()).into(), &guest.into());
     ip(*key.destination.ip(), guest, IpProtocol::Tcp, &segment.into_inner())
+}
+
+/// Builds the bare acknowledgement that would follow a guest's segment. It has no TCP checksum.
+pub(crate) fn duplicate_ack(packet: &Ipv4Packet<&[u8]>) -> Vec<u8> {
+    let original = TcpPacket::new_unchecked(packet.payload());
+    let mut segment = TcpPacket::new_unchecked(packet.payload()[..TCP_HEADER].to_vec());
+    segment.set_seq_number(original.seq_number() + original.segment_len());
+    segment.set_header_len(u8::try_from(TCP_HEADER).expect("a constant"));
+    segment.clear_flags();
+    segment.set_ack(true);
+    ip(packet.src_addr(), packet.dst_addr(), IpProtocol::Tcp, &segment.into_inner())
+}
+
+/// Fills in the checksum of a TCP packet without IP options, whose checksum field is zero. It adds wider words than smoltcp does,
+/// which is faster. The sum does not depend on the byte order (RFC 1071, section 2).
+pub(crate) fn fill_tcp_checksum(packet: &mut [u8]) {
+    let (header, segment) = packet.split_at_mut(IP_HEADER);
+    let (words, rest) = segment.as_chunks::<4>();
+    let sum: u64 = words.iter().map(|word| u64::from(u32::from_ne_bytes(*word))).sum();
+
+    let len = u16::try_from(segment.len()).expect("at most the MTU");
+    let addresses = checksum::data(&header[IP_HEADER - 8..]);
+    let parts = [addresses, u8::from(IpProtocol::Tcp).into(), len, checksum::data(&sum.to_ne_bytes()), checksum::data(rest)];
+    TcpPacket::new_unchecked(segment).set_checksum(!checksum::combine(&parts));
 }
 
 /// Tells a guest that its packet was not delivered. ICMP errors and later fragments get no response (RFC 1122, section 3.2.2).

@@ -13,7 +13,7 @@ use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::io::Errno;
 use rustix::net::{Shutdown, sockopt};
 
-use crate::frames::BATCH_BYTES_MAX;
+use crate::frames::{BATCH_BYTES_MAX, Output};
 use crate::link::FIRST_SERIAL;
 use crate::protocol::{FlowId, LinkId, Refusal, ToRouter};
 use crate::{Router, Socket, channel};
@@ -25,8 +25,13 @@ const TICK: Duration = Duration::from_millis(200);
 const BACKLOG_SLOWDOWN: u32 = 16;
 /// Maximum number of events, or of the node's messages, that are handled between two rounds of turns.
 const EVENTS_MAX: usize = 256;
+/// Maximum number of batches that are read from a card in one turn, and that are built for it. They share the system calls on the
+/// flows' sockets.
+const CARD_BATCHES_MAX: usize = 4;
 /// Maximum number of frames that are read from a tap in one turn.
 const TAP_FRAMES_MAX: usize = 40;
+
+const READ_EVENTS: EventFlags = EventFlags::IN.union(EventFlags::RDHUP).union(EventFlags::ET);
 
 /// The serial numbers that stand for a link's own descriptors in an event.
 const CARD: u32 = 0;
@@ -74,6 +79,7 @@ struct Port {
     may_read_card: bool,
     may_write_card: bool,
     may_read_tap: bool,
+    is_watching_writes: bool,
 }
 
 impl Process<'_> {
@@ -108,8 +114,7 @@ impl Process<'_> {
     }
 
     fn watch(&self, descriptor: impl AsFd, id: FlowId) -> io::Result<()> {
-        let data = EventData::new_u64(u64::from(id.link.0) << 32 | u64::from(id.serial));
-        Ok(epoll::add(&self.epoll, descriptor, data, EventFlags::IN | EventFlags::OUT | EventFlags::RDHUP | EventFlags::ET)?)
+        Ok(epoll::add(&self.epoll, descriptor, event_data(id), READ_EVENTS | EventFlags::OUT)?)
     }
 
     fn note_event(&mut self, data: u64, flags: EventFlags) {
@@ -177,7 +182,10 @@ impl Process<'_> {
             self.watch(tap, FlowId { link, serial: TAP })?;
         }
 
-        self.ports.insert(link, Port { card, tap, may_read_card: false, may_write_card: true, may_read_tap: false });
+        self.ports.insert(
+            link,
+            Port { card, tap, may_read_card: false, may_write_card: true, may_read_tap: false, is_watching_writes: true },
+        );
         Ok(())
     }
 
@@ -210,7 +218,7 @@ impl Process<'_> {
         }
     }
 
-    /// Reads at most one batch of a link, serves its flows, and writes to its guest.
+    /// Reads a few batches of a link, serves its flows, and writes to its guest.
     fn take_turn(&mut self, id: LinkId) {
         let Some(port) = self.ports.get_mut(&id) else { return };
         if port.read_card(id, &mut self.router, &mut self.buffer).is_err() {
@@ -219,14 +227,15 @@ impl Process<'_> {
         }
         port.read_tap(id, &mut self.router, &mut self.buffer);
 
-        let Some(output) = self.router.serve(id) else { return };
-        while let Some(batch) = output.front().filter(|_| port.may_write_card) {
-            match rustix::io::write(&port.card, batch) {
-                Err(Errno::AGAIN) => port.may_write_card = false,
-                // If the machine has exited, the next read says so.
-                Ok(_) | Err(_) => output.pop(),
+        for _ in 0..CARD_BATCHES_MAX {
+            let Some(output) = self.router.serve(id) else { return };
+            port.write_card(output);
+            if !self.router.has_work(id) {
+                break;
             }
         }
+
+        port.watch_writes_if_full(id, self.epoll.as_fd());
 
         if port.may_read_card || port.may_read_tap && port.may_write_card || self.router.has_work(id) {
             self.router.schedule(id);
@@ -242,23 +251,47 @@ impl Process<'_> {
 }
 
 impl Port {
-    /// Routes one batch. Fails if the card has been closed.
+    /// Routes some batches. Fails if the card has been closed.
     fn read_card(&mut self, id: LinkId, router: &mut Router<HostSocket>, buffer: &mut [u8]) -> io::Result<()> {
-        if !self.may_read_card {
-            return Ok(());
-        }
-
         let mut to_tap = |frame: &[u8]| {
             // As from a worker, the frame is dropped if the tap is full or gone.
             let _ = self.tap.as_ref().map(|tap| rustix::io::write(tap, frame));
         };
-        match rustix::io::read(&self.card, &mut *buffer) {
-            Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
-            Ok(len) => router.receive(id, &buffer[..len], &mut to_tap),
-            Err(Errno::AGAIN) => self.may_read_card = false,
-            Err(error) => return Err(error.into()),
+        for _ in 0..CARD_BATCHES_MAX {
+            if !self.may_read_card {
+                break;
+            }
+            match rustix::io::read(&self.card, &mut *buffer) {
+                Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+                Ok(len) => router.receive(id, &buffer[..len], &mut to_tap),
+                Err(Errno::AGAIN) => self.may_read_card = false,
+                // The worker has exited with unread batches. This error precedes the last batches that it has sent.
+                Err(Errno::CONNRESET) => {}
+                Err(error) => return Err(error.into()),
+            }
         }
         Ok(())
+    }
+
+    /// Writes the batches that wait, until the card is full.
+    fn write_card(&mut self, output: &mut Output) {
+        while let Some(batch) = output.front().filter(|_| self.may_write_card) {
+            match rustix::io::write(&self.card, batch) {
+                Err(Errno::AGAIN) => self.may_write_card = false,
+                // If the machine has exited, the next read says so.
+                Ok(_) | Err(_) => output.pop(),
+            }
+        }
+    }
+
+    /// Asks for events about room in the card only while it is full. Otherwise, every read by the worker would wake the router.
+    fn watch_writes_if_full(&mut self, link: LinkId, epoll: BorrowedFd<'_>) {
+        let is_full = !self.may_write_card;
+        let events = if is_full { READ_EVENTS | EventFlags::OUT } else { READ_EVENTS };
+        let data = event_data(FlowId { link, serial: CARD });
+        if is_full != self.is_watching_writes && epoll::modify(epoll, &self.card, data, events).is_ok() {
+            self.is_watching_writes = is_full;
+        }
     }
 
     /// Passes on some frames. They wait in the tap while the guest is behind.
@@ -277,6 +310,10 @@ impl Port {
     fn has_backlog(&self) -> bool {
         rustix::event::poll(&mut [PollFd::new(&self.card, PollFlags::OUT)], Some(&Timespec::default())) == Ok(0)
     }
+}
+
+fn event_data(id: FlowId) -> EventData {
+    EventData::new_u64(u64::from(id.link.0) << 32 | u64::from(id.serial))
 }
 
 /// A socket from the node. A TCP socket has a linger time of zero, so that closing it sends a reset, even if the router is killed.

@@ -9,6 +9,7 @@ use crate::addresses::is_private;
 use crate::dns::{self, Query};
 use crate::frames::{self, ARP, ETHERNET_HEADER, IPV4, Output};
 use crate::link::{Link, Shared};
+use crate::merging;
 use crate::packets::{self, ARP_TARGET};
 use crate::protocol::{Exit, FlowId, FlowKey, FromRouter, LinkId, LinkSettings, Protocol, Refusal};
 use crate::switch::Switch;
@@ -22,6 +23,8 @@ pub struct Router<S> {
     shared: Shared,
     /// The links that have work to do, in the order of their turns.
     scheduled: VecDeque<LinkId>,
+    /// Room for a merged frame.
+    merged: Vec<u8>,
 }
 
 impl<S: Socket> Router<S> {
@@ -29,7 +32,7 @@ impl<S: Socket> Router<S> {
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let shared = Shared { stack: Stack::new(seed), requests: VecDeque::new(), buffer: vec![0; u16::MAX.into()] };
-        Self { links: BTreeMap::new(), switch: Switch::default(), shared, scheduled: VecDeque::new() }
+        Self { links: BTreeMap::new(), switch: Switch::default(), shared, scheduled: VecDeque::new(), merged: Vec::new() }
     }
 
     /// Adds a link.
@@ -131,9 +134,14 @@ impl<S: Socket> Router<S> {
 
     /// Routes a batch from a guest. `to_tap` gets the frames for its tap.
     pub fn receive(&mut self, id: LinkId, batch: &[u8], to_tap: &mut dyn FnMut(&[u8])) {
-        for frame in frames::split(batch) {
+        let has_sockets = self.links.get(&id).is_some_and(|link| link.settings.exit == Exit::Sockets);
+        let mut frames = frames::split(batch).peekable();
+        let mut merged = std::mem::take(&mut self.merged);
+
+        while let Some(frame) = if has_sockets { merging::next_frame(&mut frames, &mut merged) } else { frames.next() } {
             self.route(id, frame, to_tap);
         }
+        self.merged = merged;
     }
 
     /// Passes a frame from a guest's tap on to the guest.

@@ -14,18 +14,18 @@ use smoltcp::iface::{Config, Interface, PollResult, SocketHandle, SocketSet};
 use smoltcp::phy::{self, Checksum, DeviceCapabilities, Medium};
 use smoltcp::socket::tcp::{self, State};
 use smoltcp::time::Instant;
-use smoltcp::wire::HardwareAddress;
+use smoltcp::wire::{HardwareAddress, Ipv4Packet, TcpPacket};
 
 use crate::frames::{MTU, Output};
+use crate::packets::{self, IP_HEADER};
 use crate::protocol::FlowKey;
 
-/// Maximum size of the buffer for a guest's data, in bytes. A larger one needs window scaling, whose rounding lets smoltcp cut off
-/// the end of a segment and still accept its FIN.
-const UPLOAD_BYTES_MAX: usize = u16::MAX as usize;
 /// Time for which a guest may read the remaining data of a socket that has failed.
 const RESET_DELAY: Duration = Duration::from_secs(5);
 /// Interval between probes of a guest that has closed its half. It may have forgotten the connection without telling anyone.
 const KEEPALIVE: Duration = Duration::from_secs(60);
+/// Number of duplicate acknowledgements that cause a retransmission (RFC 5681, section 3.2).
+const DUPLICATE_ACKS: usize = 3;
 
 /// A connected socket that does not block. Dropping it resets its connection, unless it has been finished.
 pub trait Socket {
@@ -100,6 +100,7 @@ pub(crate) struct Connection<S> {
     has_guest_finished: bool,
     has_sent_finish: bool,
     has_read_all: bool,
+    is_guest_window_closed: bool,
     /// The time at which the socket has failed.
     failed: Option<Duration>,
 }
@@ -107,7 +108,7 @@ pub(crate) struct Connection<S> {
 impl<S: Socket> Connection<S> {
     /// Creates a connection that waits for the guest's SYN.
     pub(crate) fn new(socket: S, key: FlowKey, buffer_bytes: usize) -> Self {
-        let upload = tcp::SocketBuffer::new(vec![0; buffer_bytes.min(UPLOAD_BYTES_MAX)]);
+        let upload = tcp::SocketBuffer::new(vec![0; buffer_bytes]);
         let download = tcp::SocketBuffer::new(vec![0; buffer_bytes]);
         let mut guest = tcp::Socket::new(upload, download);
         // The peers delay their own data. Acknowledgements are sent once for each batch.
@@ -127,6 +128,7 @@ impl<S: Socket> Connection<S> {
             has_guest_finished: false,
             has_sent_finish: false,
             has_read_all: false,
+            is_guest_window_closed: false,
             failed: None,
         }
     }
@@ -157,18 +159,38 @@ impl<S: Socket> Connection<S> {
         self.failed.is_some() || is_open && context.stack.0.poll_at(now, &self.sockets).is_some_and(|at| at <= now)
     }
 
-    /// Processes a packet from the guest.
-    pub(crate) fn receive(&mut self, packet: &[u8], context: &mut Context<'_>) {
-        let now = context.instant();
-        let mut wire = Wire { received: Some(packet), output: context.output, may_wait: true };
-        context.stack.0.poll_ingress_single(now, &mut wire, &mut self.sockets);
+    /// Processes a packet from the guest, which must have this connection's key.
+    pub(crate) fn receive(&mut self, packet: &Ipv4Packet<&[u8]>, context: &mut Context<'_>) {
+        let segment = TcpPacket::new_unchecked(packet.payload());
+        let previous = self.guest().state();
+        if segment.fin() && !self.has_guest_finished {
+            // This makes a probe due at once, until the segment restarts the timer.
+            self.sockets.get_mut::<tcp::Socket<'_>>(self.handle).set_keep_alive(Some(KEEPALIVE.into()));
+        }
+        self.process(packet.as_ref(), context);
+
+        // A guest that is short of memory closes its window and drops the data in flight. When the window opens, smoltcp has no
+        // retransmission timer for that data. It ignores these duplicates if no data is in flight.
+        let was_window_closed = std::mem::replace(&mut self.is_guest_window_closed, segment.window_len() == 0);
+        if was_window_closed && !self.is_guest_window_closed && segment.ack() && self.guest().send_queue() > 0 {
+            let duplicate = packets::duplicate_ack(packet);
+            for _ in 0..DUPLICATE_ACKS {
+                self.process(&duplicate, context);
+            }
+        }
 
         let state = self.guest().state();
         self.has_guest_finished |= matches!(state, State::CloseWait | State::LastAck | State::Closing | State::TimeWait);
-        if state == State::TimeWait {
+        if state == State::TimeWait && previous != State::TimeWait {
             // Acknowledge the FIN now. A later poll could find the TIME-WAIT over, and would discard the guest's remaining data.
-            self.transmit(context, false);
+            self.transmit_one(context);
         }
+    }
+
+    fn process(&mut self, packet: &[u8], context: &mut Context<'_>) {
+        let now = context.instant();
+        let mut wire = Wire { received: Some(packet), output: context.output, may_wait: true };
+        context.stack.0.poll_ingress_single(now, &mut wire, &mut self.sockets);
     }
 
     /// Moves data in both directions, as far as that is possible.
@@ -187,14 +209,19 @@ impl<S: Socket> Connection<S> {
             }
         }
 
-        self.transmit(context, true);
+        if self.guest().state() == State::FinWait2 {
+            // One acknowledgement is all that can be due. smoltcp would repeat it endlessly if a window probe was pending.
+            self.transmit_one(context);
+        } else {
+            self.transmit(context);
+        }
         if context.output.is_full() { Progress::Pending } else { Progress::Waiting }
     }
 
     /// Resets the guest's connection.
     pub(crate) fn abort(&mut self, context: &mut Context<'_>) {
         self.sockets.get_mut::<tcp::Socket<'_>>(self.handle).abort();
-        self.transmit(context, false);
+        self.transmit_one(context);
     }
 
     /// Writes the guest's data to the socket.
@@ -219,7 +246,6 @@ impl<S: Socket> Connection<S> {
         if self.has_guest_finished && !self.has_sent_finish && !guest.can_recv() {
             self.has_sent_finish = true;
             self.socket.finish();
-            guest.set_keep_alive(Some(KEEPALIVE.into()));
         }
     }
 
@@ -239,17 +265,26 @@ impl<S: Socket> Connection<S> {
             }
         }
 
+        // In LAST-ACK, smoltcp ignores window updates, so that state must wait until the guest has all data.
+        let may_close = guest.state() != State::CloseWait || guest.send_queue() == 0;
         // A truncated stream must not look complete.
-        if self.has_read_all && self.failed.is_none() {
+        if self.has_read_all && self.failed.is_none() && may_close {
             guest.close();
         }
     }
 
-    /// Sends the segments that are due. If they `may_wait`, it stops when the output is full.
-    fn transmit(&mut self, context: &mut Context<'_>, may_wait: bool) {
+    /// Sends the segments that are due, until the output is full.
+    fn transmit(&mut self, context: &mut Context<'_>) {
         let now = context.instant();
-        let mut wire = Wire { received: None, output: context.output, may_wait };
+        let mut wire = Wire { received: None, output: context.output, may_wait: true };
         while context.stack.0.poll_egress(now, &mut wire, &mut self.sockets) == PollResult::SocketStateChanged {}
+    }
+
+    /// Sends one segment if any is due, even if the output is full.
+    fn transmit_one(&mut self, context: &mut Context<'_>) {
+        let now = context.instant();
+        let mut wire = Wire { received: None, output: context.output, may_wait: false };
+        context.stack.0.poll_egress(now, &mut wire, &mut self.sockets);
     }
 
     fn guest(&self) -> &tcp::Socket<'static> {
@@ -297,7 +332,8 @@ impl phy::Device for Wire<'_> {
         capabilities.max_transmission_unit = MTU;
         // Frames travel only through memory, so received checksums are not verified.
         capabilities.checksum.ipv4 = Checksum::Tx;
-        capabilities.checksum.tcp = Checksum::Tx;
+        // `Sent` fills it in, after it has changed the window.
+        capabilities.checksum.tcp = Checksum::None;
         capabilities
     }
 }
@@ -310,6 +346,20 @@ impl phy::RxToken for Received<'_> {
 
 impl phy::TxToken for Sent<'_> {
     fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, len: usize, fill: F) -> R {
-        if self.0.is_overflowing() { fill(&mut vec![0; len]) } else { fill(self.0.reserve(len)) }
+        if self.0.is_overflowing() {
+            return fill(&mut vec![0; len]);
+        }
+
+        let packet = self.0.reserve(len);
+        let result = fill(packet);
+        reduce_window(&mut TcpPacket::new_unchecked(&mut packet[IP_HEADER..]));
+        packets::fill_tcp_checksum(packet);
+        result
     }
+}
+
+/// Advertises one unit less than smoltcp accepts. Window scaling rounds down, so the window's end can move back by part of a unit.
+/// smoltcp would then cut off a segment that an earlier window had allowed, and still accept its FIN.
+fn reduce_window(segment: &mut TcpPacket<&mut [u8]>) {
+    segment.set_window_len(segment.window_len().saturating_sub(1));
 }
