@@ -101,7 +101,7 @@ debian_kernel() {
 
 # Drivers for a machine's devices, in dependency order, and common file systems.
 modules='virtio_ring virtio virtio_mmio virtio_blk virtio_console failover net_failover virtio_net virtio-rng vsock
-    vmw_vsock_virtio_transport_common vmw_vsock_virtio_transport overlay fuse loop'
+    vmw_vsock_virtio_transport_common vmw_vsock_virtio_transport overlay fuse loop inet_diag tcp_diag'
 make_debian_kernel() {
     need cpio cpio
     say "debian-kernel: unpacking $package"

@@ -28,7 +28,9 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("artifact", &["types", "store", "identity", "api", "rootfs"]),
     ("bucket", &["types", "store"]),
     ("paging", &["types", "store", "vm", "identity", "pages", "control", "api"]),
-    ("node", &["types", "store", "vm", "identity", "pages", "paging", "control", "agent", "api"]),
+    ("router", &[]),
+    ("network", &["types", "vm", "agent", "api", "router"]),
+    ("node", &["types", "store", "vm", "identity", "pages", "paging", "network", "control", "agent", "api"]),
     ("membership", &["types", "identity", "pages", "control", "agent", "api", "node", "consensus"]),
     ("tenants", &["types", "identity", "control", "api", "node", "membership"]),
     (
@@ -157,6 +159,8 @@ const MAY_NOT_USE: &[(&str, &[&str])] = &[
     ("api", &["axum", "tower", "quinn", "kvm-ioctls", "vm-memory", "openraft", "redb"]),
     ("rootfs", &["axum", "clap", "kvm-ioctls", "vm-memory", "openraft", "redb"]),
     ("paging", &["axum", "tower", "hyper", "kvm-ioctls", "vm-memory", "openraft", "redb"]),
+    ("router", &["tokio", "hyper", "libc"]),
+    ("network", &["axum", "tower", "openraft", "redb"]),
     ("node", &["axum", "tower", "hyper", "openraft", "redb"]),
     ("consensus", &["hyper", "quinn"]),
     ("catalog", &["hyper", "quinn", "openraft", "redb", "rustix", "libc", "fastrand", "rand"]),
@@ -177,8 +181,19 @@ const RUST_VMM: &[&str] =
     &["kvm-", "vm-memory", "vm-superio", "vmm-sys-util", "virtio-", "linux-loader", "event-manager", "seccompiler", "vhost"];
 
 /// Licences allowed in shipped code. The fuzzer's dependencies may also use NCSA, LLVM's former licence.
-const LICENCES: &[&str] =
-    &["MIT", "Apache-2.0", "BSD-2-Clause", "BSD-3-Clause", "ISC", "Zlib", "Unicode-3.0", "CC0-1.0", "Unlicense", "BSL-1.0"];
+const LICENCES: &[&str] = &[
+    "MIT",
+    "Apache-2.0",
+    "BSD-2-Clause",
+    "BSD-3-Clause",
+    "ISC",
+    "Zlib",
+    "Unicode-3.0",
+    "CC0-1.0",
+    "Unlicense",
+    "BSL-1.0",
+    "0BSD",
+];
 
 pub(crate) fn complaints(root: &Path) -> Result<Vec<String>> {
     let mut complaints = Vec::new();

@@ -82,7 +82,10 @@ impl Build<'_> {
         let Run { arguments, directory, user, .. } = run.clone();
         let outcome = self.execute(machine, Exec { arguments, environment, directory, user, ..Exec::default() }).await;
         if outcome.is_err() && !machine.is_connected && run.has_network {
-            self.warn("the step had no internet access, because the node that ran it has no --guest-nat".to_owned());
+            self.warn(
+                "the step had no internet access, because the node that ran it has neither --guest-router nor --guest-nat"
+                    .to_owned(),
+            );
         }
         outcome?;
         machine.shut_down().await?;

@@ -15,6 +15,7 @@ use machines::locator::Locator;
 use machines::merges::Merges;
 use machines::merges::inspector::Inspector;
 use machines::moves::Moves;
+use machines::networks::Networks;
 use machines::pause::Pauses;
 use machines::programs::Programs;
 use machines::requests::HistoryRequests;
@@ -81,6 +82,7 @@ pub struct Services {
     pub programs: Arc<Programs>,
     pub checkpoints: Arc<Checkpoints>,
     pub claims: Arc<EffectClaims>,
+    pub networks: Arc<Networks>,
     pub forks: Arc<Forks>,
     pub pauses: Arc<Pauses>,
     pub machines: Arc<Machines>,
@@ -124,7 +126,9 @@ impl Services {
         let histories = Histories::new(&local, &locator);
         let checkpoints = Checkpoints::new(&local, &quotas, &templates, &histories);
         let claims = EffectClaims::new(&local, &histories);
-        let forks = Forks::new(&local, &quotas, &secrets, &templates, &images, &volumes, &locator, &checkpoints, &programs);
+        let networks = Networks::new(&local);
+        let forks =
+            Forks::new(&local, &quotas, &secrets, &templates, &images, &volumes, &locator, &checkpoints, &programs, &networks);
         let pauses = Pauses::new(&local, &quotas, &files, &paused, &bucket, &locator, &checkpoints, &volumes, &forks);
         let machines = Machines::new(&local, &secrets, &locator, &checkpoints, &pauses);
         let moves = Moves::new(&local, &histories, &checkpoints, &volumes, &forks);
@@ -171,6 +175,7 @@ impl Services {
             programs,
             checkpoints,
             claims,
+            networks,
             forks,
             pauses,
             machines,

@@ -145,9 +145,9 @@ impl From<AuditError> for Refusal {
 impl From<NatForkError> for Refusal {
     fn from(error: NatForkError) -> Self {
         match error {
-            NatForkError::NatNodesFull => {
-                Self::full("no node with --guest-nat has room; with allow_internet_access=False any node will do")
-            }
+            NatForkError::NatNodesFull => Self::full(
+                "no node with internet access for guests has room; with allow_internet_access=False any node will do",
+            ),
             NatForkError::Fork(error) => Self::of_start(error),
         }
     }

@@ -26,7 +26,8 @@ const NEVER_MS: u64 = 7_258_118_400_000;
 /// Default lifetime of a sandbox, in seconds.
 pub(crate) const DEFAULT_LIFETIME_S: u32 = 300;
 /// Message for a sandbox that requests internet access but has no network.
-pub(crate) const NO_NETWORK: &str = "the sandbox has no network: that needs a node with --guest-network and --guest-nat, and a template that has a network card";
+pub(crate) const NO_NETWORK: &str =
+    "the sandbox has no network: that needs a node with --guest-router or --guest-nat, and a template that has a network card";
 /// Describes, for an "unsupported" error, the feature that an SDK requests with `memory: false`.
 pub(crate) const WITHOUT_MEMORY: &str = "keeping a sandbox's disk without its memory, or booting from it";
 

@@ -62,7 +62,7 @@ fn required(
         return Err(EngineError {
             kind: ErrorKind::NoGuestNetwork,
             message: format!("{which} can give tasks {what}"),
-            remedy: "start a node of this version with --guest-network RANGE --guest-nat".to_owned(),
+            remedy: "start a node of this version with --guest-router".to_owned(),
         });
     }
     labels.extend([label(feature)]);

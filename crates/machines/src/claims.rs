@@ -1,6 +1,5 @@
 //! Claims of effects. The Raft log orders them, so exactly one claim of a key succeeds in a lineage.
 
-use std::net::{Ipv4Addr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +10,8 @@ use control::command::Refusal;
 use control::state::{self, ClaimKey, HistoryStep};
 use membership::{ClusterError, LocalNode, OperationError};
 use node::NodeError;
+use node::guest_network::{GuestId, GuestStream};
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 use types::{MachineId, Tenant};
 use uuid::Uuid;
@@ -89,36 +90,38 @@ impl EffectClaims {
         Ok(ClaimAnswer { is_won: claim.request == request, claim: view(&key, claim) })
     }
 
-    /// Returns the listener for guests' claims, on the first call. Only a node that manages NAT has one.
+    /// Returns the connections on which guests make claims, on the first call. Only a node with a gateway has any.
     #[must_use]
-    pub fn take_claims_listener(&self) -> Option<TcpListener> {
-        self.local.service().nat()?.take_http_listener()
+    pub fn guest_connections(&self) -> Option<mpsc::Receiver<GuestStream>> {
+        self.local.service().gateway()?.serve_claims()
     }
 
-    /// Like [`Self::claim`], for the guest that has this address.
+    /// Like [`Self::claim`], for a guest of the network.
     ///
     /// # Errors
-    /// Also fails if no machine of this node has the address.
-    pub async fn claim_from(&self, guest: Ipv4Addr, request: ClaimRequest) -> Result<ClaimAnswer, OperationError> {
-        self.claim(&self.local.caller(), &self.machine_at(guest).await?.forked.id.to_string(), request).await
+    /// Also fails if no machine of this node is that guest.
+    pub async fn claim_from(&self, guest: GuestId, request: ClaimRequest) -> Result<ClaimAnswer, OperationError> {
+        self.claim(&self.local.caller(), &self.machine_of(guest).await?.forked.id.to_string(), request).await
     }
 
-    /// Returns the winning claim of a key in the lineage of the guest that has this address.
+    /// Returns the winning claim of a key in the lineage of a guest of the network.
     ///
     /// # Errors
-    /// Fails if no machine of this node has the address, outside a cluster, or without a quorum.
-    pub async fn claim_seen_from(&self, guest: Ipv4Addr, key: String) -> Result<Option<Claim>, OperationError> {
-        let machine = self.machine_at(guest).await?;
+    /// Fails if no machine of this node is that guest, outside a cluster, or without a quorum.
+    pub async fn claim_seen_from(&self, guest: GuestId, key: String) -> Result<Option<Claim>, OperationError> {
+        let machine = self.machine_of(guest).await?;
         let key = ClaimKey { tenant: machine.tenant, root: machine.history.root, key };
         Ok(self.local.member()?.read().await?.histories.claims.get(&key).map(|claim| view(&key, claim)))
     }
 
-    async fn machine_at(&self, guest: Ipv4Addr) -> Result<node::registry::Machine, NodeError> {
+    async fn machine_of(&self, guest: GuestId) -> Result<node::registry::Machine, NodeError> {
         let began = Instant::now();
         loop {
-            match self.local.service().machines().at_address(guest) {
+            match self.local.service().machines().of_guest(guest) {
                 Some(machine) => return Ok(machine),
-                None if began.elapsed() > READY_TIMEOUT => return Err(NodeError::NotReady { id: format!("at {guest}") }),
+                None if began.elapsed() > READY_TIMEOUT => {
+                    return Err(NodeError::NotReady { id: "that has sent the request".to_owned() });
+                }
                 None => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }

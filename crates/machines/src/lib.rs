@@ -14,6 +14,7 @@ pub mod locator;
 pub mod merges;
 pub mod moves;
 pub mod names;
+pub mod networks;
 pub mod output;
 pub mod pause;
 pub mod programs;

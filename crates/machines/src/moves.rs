@@ -117,6 +117,7 @@ impl Moves {
         copy_deadline: Option<Instant>,
     ) -> Result<Moved, OperationError> {
         let state = self.histories.state_with_histories().await?;
+        self.forks.networks.check_is_alone(&self.local.machine(id)?)?;
         let (_, timeout) = self.urgency(copy_deadline)?;
         let member = self.local.member()?;
         let search = RoomSearch::begin(member, timeout);
@@ -278,6 +279,7 @@ impl Moves {
             return Ok(Moved { id, node: to, pause_us: 0 });
         }
         check_open(&state, to)?;
+        self.forks.networks.check_is_alone(&machine)?;
         let volumes = self.volumes.local_volumes()?;
         let terms = Arc::clone(&machine.terms);
         let mut transition = self.local.service().begin(&guard, Step::Move)?;
@@ -413,6 +415,7 @@ impl Moves {
             ..ForkRequest::of(ForkSource::Remote(source))
         })?;
         spec.settings = MachineSettings::for_move(record.clone(), lifetime)?;
+        self.forks.networks.admit_fork(&mut spec).await?;
         let volumes = self.volumes.local_volumes()?;
         volumes.copy_written(&record.terms).await?;
         let unpublished = volumes.begin_arrival(id);

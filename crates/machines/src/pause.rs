@@ -169,9 +169,11 @@ impl Pauses {
             let mut holders: Vec<NodeId> = copies.iter().copied().filter(is_up).collect();
             holders.sort_by_key(|node| (tried.contains(node), *node != member.node()));
             let (first, others) = holders.split_first().ok_or(ClusterError::NoCopy(id))?;
-            let nodes = match &request.on {
-                Some(on) => vec![Membership::find(&state, on)?],
-                None => {
+            let home = Box::pin(self.forks.networks.home(&found.record.tenant, &found.record.terms.networks, Some(id))).await?;
+            let nodes = match (&request.on, home) {
+                (Some(on), _) => vec![Membership::find(&state, on)?],
+                (None, Some(home)) => vec![home],
+                (None, None) => {
                     let others = Catalog::of(&state).nodes_for_machine(id, &copies, None);
                     let mut nodes: Vec<NodeId> = holders.iter().copied().chain(others).collect();
                     sort_by_room(&state, &found.record, &mut nodes);

@@ -222,6 +222,7 @@ impl Rollbacks {
         saved: &Saved,
     ) -> Result<Vec<Effect>, OperationError> {
         let id = machine.forked.id;
+        let _networks = self.forks.networks.admit_successor(&machine.record()).await?;
         if machine.is_live() {
             self.forks.make_room_for_successor(machine.claim_bytes).await?;
             // The two states never run at the same time.
@@ -345,6 +346,7 @@ impl Rollbacks {
         let child = child_guard.id();
         let parent = self.local.machine(id)?;
         let successor = self.local.machine(child)?;
+        let _networks = self.forks.networks.admit_successor(&parent.record()).await?;
 
         self.checkpoints.keep_branch_state(id).await;
         let event = history::event(EventKind::Adopt, id, Some(child.to_string()));
@@ -383,7 +385,8 @@ impl Rollbacks {
         let id = find_by_checkpoints(&state, caller, given)?.ok_or_else(unknown)?;
         let restore = Restore::of(&state, caller, id, checkpoint.as_deref())?;
         // Without a place, the fork on this node reports the cause.
-        let node = restore.place(&state).unwrap_or(member.node());
+        let home = Box::pin(self.forks.networks.home(&restore.record.tenant, &restore.record.terms.networks, Some(id))).await?;
+        let node = home.or_else(|| restore.place(&state)).unwrap_or(member.node());
         check_upgraded(&state)?;
         let target = restore.target.view.id;
         if node == member.node() {
@@ -420,6 +423,7 @@ impl Rollbacks {
         let state = self.local.member()?.read().await?;
         let Restore { record, newest, target } = Restore::of(&state, &self.local.caller(), id, Some(&checkpoint.to_string()))?;
         let _name = self.reserve_name(&record).await?;
+        let _networks = self.forks.networks.admit_successor(&record).await?;
         let successor = self.fork_checkpoint(&record, &target, false).await?;
         let history = history_after(id, &target, &newest.history.effects);
         let transition = self.local.service().begin_arrival(&guard);
@@ -512,9 +516,11 @@ fn no_default_checkpoint(state: &State, id: MachineId) -> HistoryError {
     }
 }
 
-/// Compares the settings of two machines that are fixed at a fork: the network, its rules, and the limits.
+/// Compares the settings of two machines that are fixed at a fork: the network, its rules, and the limits. A member of
+/// private networks can take the place only of another, which gives it a new link.
 fn has_same_restrictions(one: &Record, other: &Record) -> bool {
     one.is_connected == other.is_connected
+        && (one.private_address.is_some() || other.private_address.is_none())
         && (!one.is_connected || one.terms.egress == other.terms.egress)
         && one.limit_bytes == other.limit_bytes
         && one.terms.rate_limits == other.terms.rate_limits

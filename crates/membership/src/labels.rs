@@ -33,8 +33,8 @@ pub fn of_node(engine: &dyn Engine) -> BTreeMap<String, String> {
         (FORMAT_2, true),
         (FORMAT_3, true),
         (FORMAT_4, true),
-        (NETWORK, engine.check_guest_network().is_ok()),
-        (NAT, engine.nat().is_some()),
+        (NETWORK, engine.guest_network().is_some()),
+        (NAT, engine.gateway().is_some()),
         (X86_64_V3, engine.host().is_some_and(|host| host.portable_v3().is_ok())),
         (FETCHES_FIRST, engine.host().is_some_and(|host| !host.can_watch_memory())),
     ];
@@ -47,9 +47,10 @@ pub fn of_node(engine: &dyn Engine) -> BTreeMap<String, String> {
 #[must_use]
 pub fn of_fork(state: &State, request: &ForkRequest) -> BTreeMap<String, String> {
     let network = if request.terms.egress.is_some() { NAT } else { NETWORK };
+    let is_connected = request.network || !request.terms.networks.is_empty();
     let nodes: Vec<_> = state.nodes.values().filter(|node| node.is_open()).map(|node| &node.facts.labels).collect();
     let features = [
-        (network, request.network && nodes.iter().any(|node| node.contains_key(network))),
+        (network, is_connected && nodes.iter().any(|node| node.contains_key(network))),
         (CPU_LIMITS, request.terms.rate_limits.cpu_millis.is_some() && may_require_cpu_limits(&nodes)),
     ];
     features.into_iter().filter(|(_, is_required)| *is_required).map(|(name, _)| label(name)).collect()

@@ -14,7 +14,7 @@ use crate::ClusterError;
 use crate::peers::CallError;
 
 /// Error codes that are passed on to the client unchanged when another node returns them.
-const FORWARDED_CODES: [ErrorCode; 23] = [
+const FORWARDED_CODES: [ErrorCode; 25] = [
     ErrorCode::QuotaExceeded,
     ErrorCode::Exhausted,
     ErrorCode::NoPlace,
@@ -38,6 +38,8 @@ const FORWARDED_CODES: [ErrorCode; 23] = [
     ErrorCode::Registry,
     ErrorCode::UnknownVolume,
     ErrorCode::VolumeInUse,
+    ErrorCode::UnknownNetwork,
+    ErrorCode::NetworkElsewhere,
 ];
 
 /// An error type of one service.

@@ -13,13 +13,12 @@ use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
 pub use api::wire::{Freeze, Guest, SourceState, Usage};
+use network::{Gateway, GuestNetwork, Link, Membership, Rules};
 use types::{CpuProfile, Digest, ImageId, MachineId, Tenant};
 use vm::Class;
 
 use super::guest::identity::Identified;
-use super::guest::network::Link;
 use super::guest::template::{BuildSpec, Stage};
-use super::nat::{Nat, Rules};
 pub use error::{EngineError, ErrorKind};
 #[cfg(feature = "bench")]
 pub use facts::Probed;
@@ -40,26 +39,24 @@ pub trait Machines: Send + Sync + 'static {
         Err(no_guests())
     }
 
-    /// Checks that this node was started with a guest network.
-    ///
-    /// # Errors
-    /// [`EngineError`] of kind [`ErrorKind::NoGuestNetwork`].
-    fn check_guest_network(&self) -> Result<(), EngineError> {
-        Err(no_guest_network())
+    /// Returns the guest network, if this node was started with one.
+    fn guest_network(&self) -> Option<&GuestNetwork> {
+        None
     }
 
-    /// Connects a machine's network interface to this host's guest network. The machine keeps its address until it exits.
+    /// Connects a machine's network interface to this host's guest network, in place of any earlier link. Without `rules` it has no
+    /// way out. The machine keeps its address until it exits.
     ///
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::UnknownMachine`], [`ErrorKind::Ended`], [`ErrorKind::NoGuestNetwork`], or
     /// [`ErrorKind::Exhausted`] if all addresses are taken.
-    fn plug(&self, _machine: MachineId, _rules: &Rules) -> Result<Link, EngineError> {
+    fn plug(&self, _machine: MachineId, _rules: Option<&Rules>, _membership: Option<Membership>) -> Result<Link, EngineError> {
         Err(no_guests())
     }
 
-    /// Returns the NAT that gives guests outbound access, if this node manages it.
-    fn nat(&self) -> Option<&Nat> {
-        None
+    /// Returns the gateway, if this node filters its guests' traffic and gives them internet access.
+    fn gateway(&self) -> Option<&Gateway> {
+        self.guest_network()?.gateway()
     }
 
     /// Pauses or resumes a machine's vCPUs. A paused machine can be frozen.
@@ -346,6 +343,6 @@ fn no_guests() -> EngineError {
 /// Returns the error of a node that was started without a guest network.
 pub(crate) fn no_guest_network() -> EngineError {
     let message = "this node has no guest network".to_owned();
-    let remedy = "start the node with --guest-network RANGE, or omit --network".to_owned();
+    let remedy = "start the node with --guest-router, or omit --network".to_owned();
     EngineError { kind: ErrorKind::NoGuestNetwork, message, remedy }
 }

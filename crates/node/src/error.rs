@@ -14,9 +14,9 @@ use super::engine::{EngineError, ErrorKind};
 use super::peers::HOLDERS_MAX;
 use super::trust::TrustError;
 use crate::lifecycle::InvalidTransition;
-use crate::nat::RulesError;
 use api::AddressError;
 use api::ShortIdError;
+use network::RulesError;
 
 /// An error of [`Service`](super::Service). The [code](NodeError::code) is for programs, `Display` for people.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -44,6 +44,8 @@ pub enum NodeError {
     Egress(#[from] RulesError),
     #[error("this node does not manage the machine's outbound traffic")]
     NoNat,
+    #[error("cannot join network {given}: {why}")]
+    Join { given: String, why: &'static str, remedy: &'static str },
     #[error("cannot publish {given}: {why}")]
     Publish { given: String, why: String },
     #[error("memory and virtual CPUs can only be set for a built-in guest; children of an image inherit both")]
@@ -123,7 +125,7 @@ impl NodeError {
             Self::Memory(_) | Self::Disk(_) => ErrorCode::BadMemory,
             Self::Vcpus { .. } => ErrorCode::BadVcpus,
             Self::Limit => ErrorCode::BadLimit,
-            Self::RateLimit(_) | Self::Mount { .. } => ErrorCode::BadRequest,
+            Self::RateLimit(_) | Self::Mount { .. } | Self::Join { .. } => ErrorCode::BadRequest,
             Self::Labels { .. } | Self::Lifetime | Self::Egress(_) | Self::Publish { .. } => ErrorCode::BadRequest,
             Self::NoNat => ErrorCode::NoGuestNetwork,
             Self::ClassIsGiven | Self::NothingNamed | Self::IdsAndAll | Self::RemoteElsewhere => ErrorCode::BadRequest,
@@ -179,14 +181,14 @@ impl NodeError {
             Self::Vcpus { asked } => VcpuCountError { asked: u8::try_from(*asked).unwrap_or(u8::MAX) }.remedy(),
             Self::Limit => "omit the limit, or set it above 0",
             Self::Labels { .. } => "use fewer or shorter labels, or store long values in a file in the machine",
-            Self::Mount { remedy, .. } => remedy,
+            Self::Mount { remedy, .. } | Self::Join { remedy, .. } => remedy,
             Self::RateLimit(_) => "omit the limit, or choose one in that range",
             Self::Lifetime => "omit the lifetime, or stop the machine with `farfork kill`",
             Self::Egress(RulesError::Host(_) | RulesError::Header(_) | RulesError::LargeHeaders) => "see docs/guide/secrets.md",
             Self::Egress(_) => {
                 "use addresses or ranges such as 192.0.2.0/24; allow rules also accept example.com or *.example.com"
             }
-            Self::NoNat => "start the node with --guest-network RANGE --guest-nat, and build the template with --network",
+            Self::NoNat => "start the node with --guest-router or --guest-nat, and fork the machine with --network",
             Self::Publish { .. } => "use [ADDRESS:]HOST_PORT:PORT with a free host port; 0 picks any free port, as in 0:80",
             Self::ClassIsGiven => "omit the memory size and vCPU count",
             Self::NothingNamed => "specify at least one ID, or all machines",

@@ -2,13 +2,14 @@
 //! in this crate and assert invariants on accepted input.
 
 use agent::protocol::{Exit, Failed, FromAgent, Outcome, Phase, Step, encode, receive};
+pub use network::fuzzing::{dns, firewall};
 
 use super::offer::{About, Changes};
 
 /// A fuzz target: its name, which is also the name of its corpus, and its body.
 pub type Target = (&'static str, fn(&[u8]));
 
-/// All fuzz targets of this crate.
+/// All fuzz targets of this crate and of the guest network.
 pub const TARGETS: [Target; 4] = [("dns", dns), ("firewall", firewall), ("about_image", about), ("from_agent", from_agent)];
 
 /// Fuzzes the parsers of the metadata and the changed digests that another node sends along with an image's header (its head).
@@ -20,25 +21,6 @@ pub fn about(bytes: &[u8]) {
     if let Some(changes) = Changes::decode(bytes) {
         assert_eq!(changes.encode().and_then(|again| Changes::decode(&again)), Some(changes));
     }
-}
-
-/// Fuzzes the DNS query and response parsers. The query that is sent upstream must contain the same name that was checked
-/// against the guest's rules.
-pub fn dns(bytes: &[u8]) {
-    use crate::nat::names::{addresses, proxied_response, question};
-    if let Some((name, plain)) = question(bytes) {
-        let proxy = std::net::Ipv4Addr::LOCALHOST;
-        assert!(
-            proxied_response(&plain, proxy).is_none_or(|response| addresses(&response).iter().all(|found| *found == proxy))
-        );
-        assert_eq!(question(&plain), Some((name, plain)));
-    }
-    assert!(addresses(bytes).len() * 4 <= bytes.len());
-}
-
-/// Fuzzes host firewall rules. Tracing a packet must terminate, whatever jumps the rules contain.
-pub fn firewall(bytes: &[u8]) {
-    crate::nat::firewall::fuzz(&String::from_utf8_lossy(bytes));
 }
 
 /// Fuzzes a sequence of frames from a guest agent.

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::error::NodeError;
-use super::guest::network::GuestNetwork;
 use super::peers::Peers;
 use super::trust::TrustStore;
 use api::NodeAddress;
+use network::GuestSettings;
 
 /// The network options of a node's command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,10 +18,8 @@ pub struct NetworkSettings {
     pub listen: Option<SocketAddr>,
     /// The address that other nodes connect to. Defaults to the listen address.
     pub advertise: Option<NodeAddress>,
-    /// The address range of the guest network. With `None`, guests have no network.
-    pub guests: Option<GuestNetwork>,
-    /// NAT settings for guests. With `None`, outbound traffic is left to the administrator.
-    pub nat: Option<crate::nat::NatSettings>,
+    /// The way in which guests are connected. With `None`, they have no network.
+    pub guests: Option<GuestSettings>,
     /// Maximum time that a child waits for a page before it is killed. Must not be zero.
     pub page_deadline: Duration,
     /// Memory limit in bytes for images that are still being fetched. With `None`, only the host's memory limits them.

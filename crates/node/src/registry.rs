@@ -272,6 +272,18 @@ impl Registry {
         self.lock().machines.values().filter(has_name).cloned().collect()
     }
 
+    /// Returns the machines on private networks that run, or are just leaving their workers.
+    #[must_use]
+    pub(crate) fn members(&self) -> Vec<Machine> {
+        let is_member = |machine: &&Machine| machine.private_address.is_some() && (machine.is_live() || machine.is_leaving());
+        self.lock().machines.values().filter(is_member).cloned().collect()
+    }
+
+    /// Reads a machine's entry without copying it.
+    pub(crate) fn inspect<T>(&self, id: MachineId, read: impl FnOnce(&Machine) -> T) -> Option<T> {
+        self.lock().machines.get(&id).map(read)
+    }
+
     /// Returns a running machine that `is_wanted` accepts.
     #[must_use]
     pub(crate) fn running_where(&self, is_wanted: impl Fn(&Machine) -> bool) -> Option<Machine> {

@@ -1,12 +1,14 @@
 //! Validated machine settings (labels, lifetime, egress rules, published ports, volumes), and the metadata that survives a pause.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::path::{Component, Path};
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::rules::NAME_LABEL;
-use api::wire::{Egress, History, Inheritance, Lifecycle, Purpose, RateLimits, Terms, VolumeMount};
+use api::wire::{Egress, History, Inheritance, Lifecycle, NetworkJoin, Purpose, RateLimits, Terms, VolumeMount};
+use parking_lot::Mutex;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use types::volume::{MOUNTS_MAX, PATH_BYTES_MAX};
 use types::{Digest, FullName, MachineId, Name, Secret, Tenant};
@@ -14,8 +16,8 @@ use vm::disk::Volume;
 
 use super::error::NodeError;
 use super::lifecycle::{Step, transition};
-use super::nat::Rules;
 use super::published::Ports;
+use network::Rules;
 
 /// Maximum number of labels per machine, and their maximum total size.
 const LABELS_MAX: usize = 64;
@@ -24,6 +26,9 @@ const LABEL_BYTES_MAX: usize = 16 << 10;
 const TEMPLATE_LABEL_BYTES_MAX: usize = 1 << 10;
 /// Maximum number of published ports per machine.
 const PUBLISHED_MAX: usize = 16;
+/// Maximum number of private networks per machine, and of its aliases on each.
+const NETWORKS_MAX: usize = 8;
+const ALIASES_MAX: usize = 16;
 const FORKABLE_MODES: &str = "mount it read-only (NAME:/PATH:ro), or with private changes (NAME:/PATH:cow)";
 /// Lifetimes are capped at a century, so that the expiry time is representable as a date.
 const LIFETIME_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
@@ -39,6 +44,10 @@ pub struct MachineSettings {
     pub(crate) volumes: Vec<Volume>,
     /// The volumes that a moved or resumed machine goes on writing to.
     pub written_volumes: Vec<Volume>,
+    /// The addresses on the private networks of `terms`. Each child takes one.
+    pub(crate) private_addresses: Arc<Mutex<Vec<Ipv4Addr>>>,
+    /// The caller's reservation of those networks. It lasts as long as the fork, even if the caller is cancelled.
+    pub reservation: Option<Arc<dyn std::any::Any + Send + Sync>>,
     /// The ID of the only child, if it has to be known in advance.
     pub(crate) id: Option<MachineId>,
     /// The paused machine that this fork resumes, if any.
@@ -82,8 +91,11 @@ pub struct Record {
     pub disk_bytes: Option<u64>,
     /// Number of virtual CPUs.
     pub vcpus: u8,
-    /// Whether the machine is connected to the guest network.
+    /// Whether the machine has a way out into the guest network.
     pub is_connected: bool,
+    /// The machine's address on the private networks of `terms`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub private_address: Option<Ipv4Addr>,
     /// The allow and deny lists that a machine without a network has inherited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offline_egress: Option<Egress>,
@@ -134,6 +146,7 @@ impl MachineSettings {
         let Terms { labels, lifetime_ms, egress, publish, rate_limits, .. } = &terms;
         check_rate_limits(rate_limits)?;
         check_volumes(&terms)?;
+        check_networks(&terms.networks)?;
         let bytes: usize = terms.own_labels().map(|(name, value)| name.len() + value.len()).sum();
         if terms.own_labels().count() > LABELS_MAX
             || bytes > LABEL_BYTES_MAX
@@ -153,6 +166,8 @@ impl MachineSettings {
             terms: Arc::new(terms),
             volumes: Vec::new(),
             written_volumes: Vec::new(),
+            private_addresses: Arc::default(),
+            reservation: None,
             id: None,
             was: None,
             name: None,
@@ -179,6 +194,23 @@ impl MachineSettings {
         // They are mounted in this order, so that none hides one within it.
         volumes.sort_by_key(|volume| Path::new(&volume.mount.path).components().count());
         (self.volumes, self.id) = (volumes, writer);
+    }
+
+    /// Returns the private networks that the machines join.
+    #[must_use]
+    pub fn networks(&self) -> &[NetworkJoin] {
+        &self.terms.networks
+    }
+
+    /// Sets the machines' addresses on those networks, one for each.
+    pub fn set_private_addresses(&mut self, addresses: Vec<Ipv4Addr>) {
+        self.private_addresses = Arc::new(Mutex::new(addresses));
+    }
+
+    /// Returns the paused or moving machine that the fork continues.
+    #[must_use]
+    pub fn continued(&self) -> Option<&Record> {
+        self.was.as_deref()
     }
 
     /// Checks that `count` machines can have these volumes.
@@ -252,6 +284,31 @@ fn check_volumes(Terms { volumes, at_end, .. }: &Terms) -> Result<(), NodeError>
             continue;
         };
         return Err(mount_error(mount, why, remedy));
+    }
+    Ok(())
+}
+
+fn check_networks(joins: &[NetworkJoin]) -> Result<(), NodeError> {
+    let is_alias = |alias: &String| {
+        let is_plain =
+            network::host_pattern(alias).is_ok_and(|name| name.eq_ignore_ascii_case(alias) && !name.starts_with('*'));
+        is_plain && alias.len() <= 253 && alias.split('.').all(|label| label.len() <= 63)
+    };
+
+    for (position, join) in joins.iter().enumerate() {
+        let (why, remedy) = if position == NETWORKS_MAX {
+            ("a machine is on at most 8 networks", "join fewer networks")
+        } else if joins[..position].iter().any(|other| other.name == join.name) {
+            ("it is named twice", "name each network once")
+        } else if join.aliases.len() > ALIASES_MAX {
+            ("a machine has at most 16 aliases", "use fewer aliases")
+        } else if !join.aliases.iter().all(is_alias) {
+            ("an alias is not a host name", "use letters, digits, `-`, `_` and `.`, with at most 63 between two dots")
+        } else {
+            FullName::parse(&join.name)?;
+            continue;
+        };
+        return Err(NodeError::Join { given: format!("{:.200}", join.name.escape_debug().to_string()), why, remedy });
     }
     Ok(())
 }

@@ -70,6 +70,8 @@ pub fn machine(
         allow: lists.allow,
         deny: lists.deny,
         volumes: machine.volumes.to_vec(),
+        networks: machine.terms.networks.clone(),
+        private_address: machine.private_address.map(|address| address.to_string()),
         labels: machine.terms.listed_labels(),
         at_end: machine.terms.at_end,
         published: machine.published.iter().map(crate::published::Published::view).collect(),
@@ -158,7 +160,7 @@ pub fn ready(of: &Readiness) -> Ready {
         after_us: us(of.after),
         was_gated: of.was_gated,
         hostname: of.hostname.clone(),
-        address: of.link.map(|link| link.guest.to_string()),
+        address: of.link.map(|link| link.address().to_string()),
         steps: of.steps.iter().map(step).collect(),
     }
 }

@@ -17,6 +17,7 @@ use jobs::keeper::{Copies, MESSAGE_BYTES_MAX};
 use jobs::payload::PAYLOAD_BYTES_MAX;
 use machines::history::HistoryRequest;
 use machines::names::{NameRequest, NameUses};
+use machines::networks::{NetworkRequest, NetworkUses};
 use membership::directory::{DirectoryRequest, DirectoryResponse};
 use membership::forward::Forwarded;
 use membership::peers::MachineRequest;
@@ -168,6 +169,11 @@ pub(crate) async fn unused_in_bucket(
 /// Returns this node's uses of a machine's name.
 pub(crate) async fn names(Shared(app): Shared<App>, JsonBody(request): JsonBody<NameRequest>) -> Json<NameUses> {
     Json(app.services().locator.names().serve(request))
+}
+
+/// Returns this node's uses of private networks.
+pub(crate) async fn networks(Shared(app): Shared<App>, JsonBody(request): JsonBody<NetworkRequest>) -> Json<NetworkUses> {
+    Json(app.services().networks.serve(&request))
 }
 
 /// Returns those of some bases of diffs that this node's machines refer to.

@@ -1,5 +1,5 @@
-//! Serves the claims that programs make from inside their guests, at `http://169.254.0.53`. The source address identifies the
-//! machine; the node's firewall rules keep guests from forging it.
+//! Serves the claims that programs make from inside their guests, at `http://169.254.0.53`. The guest network identifies the
+//! machine.
 //!
 //! | request | response |
 //! |---|---|
@@ -7,11 +7,10 @@
 //! | `POST /results/KEY`, with the result as the body | 200, for the winner |
 //! | `GET /claims/KEY` | the winning claim, or 404 |
 
-use std::io;
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ::node::guest_network::{GuestId, GuestStream};
 use api::wire::ClaimRequest;
 use axum::extract::{DefaultBodyLimit, Path, State as Shared};
 use axum::http::StatusCode;
@@ -51,12 +50,12 @@ impl IntoResponse for Failed {
     }
 }
 
-/// Starts serving, if the node manages NAT. Must be called within a Tokio runtime.
-pub(crate) fn start(services: &Arc<Services>) -> io::Result<()> {
-    let Some(listener) = services.claims.take_claims_listener() else { return Ok(()) };
+/// Starts serving, if the node has a gateway. Must be called within a Tokio runtime.
+pub(crate) fn start(services: &Arc<Services>) {
+    let Some(connections) = services.claims.guest_connections() else { return };
     let routes = Router::new().route("/claims/{*key}", post(claim).get(show)).route("/results/{*key}", post(record));
     let routes = routes.layer(DefaultBodyLimit::max(BUFFER_BYTES_MAX)).with_state(services.clone());
-    serve_guests(listener, CONNECTIONS_MAX, move |stream, guest, entry| {
+    serve_guests(connections, CONNECTIONS_MAX, move |GuestStream { guest, stream, .. }, entry| {
         let service = TowerToHyperService::new(routes.clone().layer(Extension(guest)));
         tokio::spawn(async move {
             let mut http = http1::Builder::new();
@@ -66,15 +65,15 @@ pub(crate) fn start(services: &Arc<Services>) -> io::Result<()> {
                 .max_buf_size(BUFFER_BYTES_MAX)
                 .serve_connection(TokioIo::new(stream), service);
             let served = tokio::time::timeout(CONNECTION_TIMEOUT, serving).await;
-            tracing::debug!(%guest, ?served, "served a guest's claim");
+            tracing::debug!(?guest, ?served, "served a guest's claim");
             drop(entry);
         });
-    })
+    });
 }
 
 async fn claim(
     Shared(services): Shared<Arc<Services>>,
-    Extension(guest): Extension<Ipv4Addr>,
+    Extension(guest): Extension<GuestId>,
     Path(key): Path<String>,
 ) -> Result<Response, Failed> {
     let answer = services.claims.claim_from(guest, ClaimRequest { key, result: None }).await?;
@@ -83,7 +82,7 @@ async fn claim(
 
 async fn record(
     Shared(services): Shared<Arc<Services>>,
-    Extension(guest): Extension<Ipv4Addr>,
+    Extension(guest): Extension<GuestId>,
     Path(key): Path<String>,
     result: String,
 ) -> Result<Response, Failed> {
@@ -92,7 +91,7 @@ async fn record(
 
 async fn show(
     Shared(services): Shared<Arc<Services>>,
-    Extension(guest): Extension<Ipv4Addr>,
+    Extension(guest): Extension<GuestId>,
     Path(key): Path<String>,
 ) -> Result<Response, Failed> {
     let claim = services.claims.claim_seen_from(guest, key).await?;

@@ -56,6 +56,7 @@ mod jobs;
 mod kill;
 mod machines;
 mod names;
+mod networks;
 mod node;
 mod pause;
 mod peers;

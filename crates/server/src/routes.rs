@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use ::machines::history::HistoryRequest;
 use ::machines::names::NameRequest;
+use ::machines::networks::NetworkRequest;
 use ::node::events::Range;
 use ::node::metrics;
 use ::tenants::accounts::Survey;
@@ -38,8 +39,8 @@ use super::app::App;
 use super::error::ApiError;
 use super::{
     archive, audit, audit_log, backups, between, builds, cluster, dashboard, description, events, facts, files, forward,
-    history, images, job_tasks, jobs, kill, machines, names, node, pause, programs, push, store, templates, tenants, terminal,
-    trust, users, volumes,
+    history, images, job_tasks, jobs, kill, machines, names, networks, node, pause, programs, push, store, templates, tenants,
+    terminal, trust, users, volumes,
 };
 
 const READ: Need = Need::Level(Level::Read);
@@ -113,6 +114,9 @@ fn declare_routes() -> Routes {
     routes.public(SUBMIT, routes!(volumes::remove));
     routes.public(SUBMIT, routes!(archive::export_volume));
     routes.public(SUBMIT, routes!(archive::import_volume));
+    routes.public(READ, routes!(networks::list));
+    routes.public(SUBMIT, routes!(networks::create));
+    routes.public(SUBMIT, routes!(networks::remove));
     routes.public(READ, routes!(store::usage));
     routes.public(READ, routes!(store::objects));
     routes.public(ADMIN, routes!(store::collect));
@@ -171,6 +175,7 @@ fn declare_routes() -> Routes {
     routes.internal(Need::Node, Method::POST, Range::PATH, post(between::events));
     routes.internal(Need::Node, Method::POST, DirectoryRequest::PATH, post(between::directory));
     routes.internal(Need::Node, Method::POST, NameRequest::PATH, post(between::names));
+    routes.internal(Need::Node, Method::POST, NetworkRequest::PATH, post(between::networks));
     // This route accepts any HTTP method. Every method requires the rights declared here for POST.
     routes.internal(Need::Node, Method::POST, e2b::FORWARDED_PATH, any(between::gateway));
     routes.internal(Need::Node, Method::PUT, "/v1/between/outputs", put(between::keep_outputs));

@@ -13,6 +13,7 @@ use std::io;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use ::node::guest_network::GuestStream;
 use axum::body::Body;
 use axum::http::uri::Authority;
 use axum::http::{HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
@@ -23,9 +24,7 @@ use hyper::client::conn::http1::SendRequest;
 use hyper::service::service_fn;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use rustix::net::sockopt;
 use tenants::secrets::ProxiedGuest;
-use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 use tokio_rustls::rustls::pki_types::ServerName;
@@ -42,8 +41,6 @@ const CONNECTIONS_MAX: usize = 256;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Time after which a silent connection is probed, because its guest may have ended.
-const KEEPALIVE: Duration = Duration::from_secs(30);
 const BUFFER_BYTES_MAX: usize = 128 << 10;
 const HTTP: u16 = 80;
 const HTTPS: u16 = 443;
@@ -64,24 +61,22 @@ struct Session {
     upstream: Mutex<Option<(String, SendRequest<Incoming>)>>,
 }
 
-/// Starts serving, if the node is in a cluster and manages NAT. Must be called within a Tokio runtime.
-pub(crate) fn start(services: &Arc<Services>) -> io::Result<()> {
-    let Some(listener) = services.secrets.take_proxy_listener() else { return Ok(()) };
+/// Starts serving, if the node is in a cluster and has a gateway. Must be called within a Tokio runtime.
+pub(crate) fn start(services: &Arc<Services>) {
+    let Some(connections) = services.secrets.intercept() else { return };
     let services = Arc::clone(services);
-    serve_guests(listener, CONNECTIONS_MAX, move |stream, address, entry| {
-        let Some(guest) = services.secrets.proxied_guest(address) else { return };
+    serve_guests(connections, CONNECTIONS_MAX, move |accepted, entry| {
+        let id = accepted.guest;
+        let Some(guest) = services.secrets.proxied_guest(id) else { return };
         tokio::spawn(async move {
-            let served = connection(stream, entry, guest).await;
-            served.unwrap_or_else(|error| tracing::debug!(guest = %address, %error, "an intercepted connection failed"));
+            let served = connection(accepted, entry, guest).await;
+            served.unwrap_or_else(|error| tracing::debug!(guest = ?id, %error, "an intercepted connection failed"));
         });
-    })
+    });
 }
 
-async fn connection(stream: TcpStream, entry: Arc<()>, guest: ProxiedGuest) -> io::Result<()> {
-    let target = sockopt::ip_original_dst(&stream)?;
-    stream.set_nodelay(true)?;
-    sockopt::set_socket_keepalive(&stream, true)?;
-    sockopt::set_tcp_keepidle(&stream, KEEPALIVE)?;
+async fn connection(accepted: GuestStream, entry: Arc<()>, guest: ProxiedGuest) -> io::Result<()> {
+    let GuestStream { destination: target, stream, .. } = accepted;
     // The stream keeps the entry, because it outlives this function after an HTTP upgrade.
     let mut stream = InspectReader::new(stream, move |_| {
         let _held = &entry;
@@ -96,7 +91,7 @@ async fn connection(stream: TcpStream, entry: Arc<()>, guest: ProxiedGuest) -> i
             (Box::new(timeout(HANDSHAKE_TIMEOUT, hello.into_stream(Arc::new(config))).await??), Some(name))
         }
         port => {
-            let mut upstream = connect(&guest, &guest.name_of(*target.ip()).ok_or(io::ErrorKind::NotFound)?, port).await?;
+            let mut upstream = guest.connect(&guest.name_of(*target.ip()).ok_or(io::ErrorKind::NotFound)?, port).await?;
             return tokio::io::copy_bidirectional(&mut stream, &mut upstream).await.map(drop);
         }
     };
@@ -159,9 +154,9 @@ impl Session {
         }
         let stream: Box<dyn Stream> = if self.server_name.is_some() {
             let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-            Box::new(timeout(CONNECT_TIMEOUT, UPSTREAM_TLS.connect(name, connect(&self.guest, host, HTTPS).await?)).await??)
+            Box::new(timeout(CONNECT_TIMEOUT, UPSTREAM_TLS.connect(name, self.guest.connect(host, HTTPS).await?)).await??)
         } else {
-            Box::new(connect(&self.guest, host, HTTP).await?)
+            Box::new(self.guest.connect(host, HTTP).await?)
         };
         let mut http = hyper::client::conn::http1::Builder::new();
         let (sender, connection) =
@@ -169,20 +164,6 @@ impl Session {
         tokio::spawn(connection.with_upgrades());
         upstream.insert((host.to_owned(), sender)).1.send_request(request).await.map_err(io::Error::other)
     }
-}
-
-/// Connects to the first address of a host that accepts, among those that the guest may reach.
-async fn connect(guest: &ProxiedGuest, host: &str, port: u16) -> io::Result<TcpStream> {
-    const ATTEMPTS_MAX: usize = 3;
-    let mut outcome = Err(io::ErrorKind::NotFound.into());
-    for address in guest.destinations(host).await?.into_iter().take(ATTEMPTS_MAX) {
-        outcome = timeout(CONNECT_TIMEOUT, TcpStream::connect((address, port))).await.unwrap_or_else(|late| Err(late.into()));
-        if let Ok(stream) = &outcome {
-            stream.set_nodelay(true)?;
-            break;
-        }
-    }
-    outcome
 }
 
 fn normalized(host: &str) -> String {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use api::wire::{Egress, HeaderRules, SecretInfo, SecretRequest};
@@ -12,7 +12,9 @@ use control::state::{Secrets, StoredSecret, TenantStep};
 use membership::{ClusterError, LocalNode, Membership, OperationError};
 use node::NodeError;
 use node::clock::unix_ms;
-use node::nat::{self, Interception, check_header, host_pattern, matches_host};
+use node::guest_network::{self, Gateway, GuestId, GuestStream, Interception, check_header, host_pattern, matches_host};
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
 use types::{Secret, Tenant};
 use uuid::Uuid;
 
@@ -123,17 +125,17 @@ impl SecretStore {
         self.quotas.commit_for_tenant(tenant, TenantStep::AddAuthority(tenant.clone(), certificate, key.into())).await.map(drop)
     }
 
-    /// Starts leading guests to the proxy, and returns its listener, if this node is in a cluster and manages NAT.
+    /// Starts leading guests to the proxy, and returns their connections, if this node is in a cluster and has a gateway.
     #[must_use]
-    pub fn take_proxy_listener(&self) -> Option<TcpListener> {
-        self.local.service().nat()?.intercept(Box::new(ClusterSecrets(Arc::clone(self.local.member().ok()?))))
+    pub fn intercept(&self) -> Option<mpsc::Receiver<GuestStream>> {
+        self.local.service().gateway()?.intercept(Box::new(ClusterSecrets(Arc::clone(self.local.member().ok()?))))
     }
 
-    /// Returns the guest that has connected to the proxy from an address, if its requests are intercepted.
+    /// Returns a guest that has connected to the proxy, if its requests are intercepted.
     #[must_use]
-    pub fn proxied_guest(self: &Arc<Self>, address: Ipv4Addr) -> Option<ProxiedGuest> {
-        let owner = self.local.service().nat()?.interception_of(address)?;
-        Some(ProxiedGuest { secrets: Arc::clone(self), address, tenant: owner.tenant.clone() })
+    pub fn proxied_guest(self: &Arc<Self>, id: GuestId) -> Option<ProxiedGuest> {
+        let owner = self.local.service().gateway()?.interception_of(id)?;
+        Some(ProxiedGuest { secrets: Arc::clone(self), id, tenant: owner.tenant.clone() })
     }
 }
 
@@ -141,7 +143,7 @@ impl SecretStore {
 #[derive(Clone)]
 pub struct ProxiedGuest {
     secrets: Arc<SecretStore>,
-    address: Ipv4Addr,
+    id: GuestId,
     tenant: Tenant,
 }
 
@@ -155,15 +157,15 @@ impl ProxiedGuest {
     /// Returns the name that the guest has resolved to one of the proxy's addresses.
     #[must_use]
     pub fn name_of(&self, proxied: Ipv4Addr) -> Option<String> {
-        Some(self.secrets.local.service().nat()?.name_of(self.address, proxied)?.to_ascii_lowercase())
+        Some(self.gateway().ok()?.name_of(self.id, proxied)?.to_ascii_lowercase())
     }
 
-    /// Returns the addresses of a host that the guest may reach.
+    /// Connects to a host, at an address that the guest may reach.
     ///
     /// # Errors
-    /// If there are none.
-    pub async fn destinations(&self, host: &str) -> io::Result<Vec<Ipv4Addr>> {
-        self.secrets.local.service().nat().ok_or(io::ErrorKind::NotFound)?.destinations(self.address, host).await
+    /// If there is none, or none accepts.
+    pub async fn connect(&self, host: &str, port: u16) -> io::Result<TcpStream> {
+        self.gateway()?.connect(self.id, host, port).await
     }
 
     /// Checks that the guest's rules do not shut it off from a name.
@@ -171,7 +173,7 @@ impl ProxiedGuest {
     /// # Errors
     /// If they do.
     pub fn check_rules(&self, host: &str) -> io::Result<()> {
-        self.secrets.local.service().nat().ok_or(io::ErrorKind::NotFound)?.check_name(self.address, host)
+        self.gateway()?.check_name(self.id, host)
     }
 
     /// Returns the headers to set in a request to a host, by their names in lower case.
@@ -179,13 +181,17 @@ impl ProxiedGuest {
     /// # Errors
     /// A message, if the guest's rules refer to a secret that is missing or not meant for this request.
     pub fn headers(&self, host: &str, is_tls: bool) -> Result<BTreeMap<String, Secret>, String> {
-        let owner = self.secrets.local.service().nat().and_then(|nat| nat.interception_of(self.address));
+        let owner = self.gateway().ok().and_then(|gateway| gateway.interception_of(self.id));
         match (self.secrets(), owner.as_deref()) {
             (Some(secrets), Some(Interception { tenant, headers, .. })) if *tenant == self.tenant => {
                 headers_for(&secrets.named, headers, host, is_tls)
             }
             _ => Ok(BTreeMap::new()),
         }
+    }
+
+    fn gateway(&self) -> io::Result<&Gateway> {
+        Ok(self.secrets.local.service().gateway().ok_or(io::ErrorKind::NotFound)?)
     }
 
     fn secrets(&self) -> Option<Arc<Secrets>> {
@@ -195,7 +201,7 @@ impl ProxiedGuest {
 
 struct ClusterSecrets(Arc<Membership>);
 
-impl nat::Secrets for ClusterSecrets {
+impl guest_network::Secrets for ClusterSecrets {
     fn authority(&self, tenant: &Tenant) -> Option<(String, bool)> {
         let secrets = self.0.consensus.stale().tenants.secrets.get(tenant).cloned()?;
         Some((secrets.certificate.clone(), secrets.named.values().any(|secret| !secret.hosts.is_empty())))

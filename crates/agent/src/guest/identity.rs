@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal};
 use rustix::time::{ClockId, Timespec, clock_settime};
 
 use super::etc::{self, replace, write_over};
-use super::{Guest, variables};
+use super::{Guest, connections, variables};
 use crate::interface;
 use crate::protocol::{Address, Exit, Identity, Outcome, Phase, STEPS_MAX, Step, TEXT_MAX};
 use crate::sys;
@@ -29,7 +29,7 @@ const HOOK_SECONDS: u32 = 60;
 type StepResult = io::Result<Option<String>>;
 
 /// Gives the machine its identity and reports each step. If the machine already has this identity, it was resumed, and only its
-/// clock and addresses are set.
+/// clock and network are set.
 pub(super) fn apply(guest: &Guest, identity: &Identity) -> Vec<Step> {
     let is_resume = guest.machine.lock().replace(identity.id) == Some(identity.id);
     let mut steps = Vec::new();
@@ -48,7 +48,8 @@ pub(super) fn apply(guest: &Guest, identity: &Identity) -> Vec<Step> {
     };
     if is_resume {
         step("clock", &mut || set_clock(identity.unix_ns));
-        step("addresses", &mut || set_addresses(identity));
+        step("connections", &mut || reset_connections(guest, identity, is_resume));
+        step("addresses", &mut || set_addresses(guest, identity));
         return steps;
     }
     step("rng", &mut || sys::reseed(&guest.urandom, &identity.seed).map(|()| None));
@@ -57,7 +58,8 @@ pub(super) fn apply(guest: &Guest, identity: &Identity) -> Vec<Step> {
     step("hostname", &mut || etc::set_hostname(&identity.hostname).map(|()| None));
     step("machine-id", &mut || set_machine_id(identity));
     step("random-seed", &mut || write_seed_files(&guest.urandom, identity));
-    step("addresses", &mut || set_addresses(identity));
+    step("connections", &mut || reset_connections(guest, identity, is_resume));
+    step("addresses", &mut || set_addresses(guest, identity));
     for (service, signal) in services() {
         step(&format!("service {service}"), &mut || signal_service(&service, signal));
     }
@@ -110,14 +112,23 @@ fn write_seed_files(mut urandom: &File, identity: &Identity) -> StepResult {
     Ok(None)
 }
 
-fn set_addresses(identity: &Identity) -> StepResult {
+/// Resets the connections that led out of the machine. A kernel that cannot do that does not fail the fork.
+fn reset_connections(guest: &Guest, identity: &Identity, is_resume: bool) -> StepResult {
+    let Some(old) = guest.address.lock().take() else { return Ok(Some("the machine had no network".to_owned())) };
+    let change = connections::Change { old: &old, new: identity.address.as_ref(), is_resume };
+    Ok(connections::reset(&change).err().map(|error| format!("the kernel cannot reset connections: {error}")))
+}
+
+fn set_addresses(guest: &Guest, identity: &Identity) -> StepResult {
     let Some(address) = &identity.address else { return Ok(Some("no network was requested".to_owned())) };
-    set_address(address)?;
+    set_address(guest, address)?;
     Ok(None)
 }
 
 /// Sets the address and default route of the network interface.
-pub(super) fn set_address(address: &Address) -> io::Result<()> {
+pub(super) fn set_address(guest: &Guest, address: &Address) -> io::Result<()> {
+    *guest.address.lock() = Some(address.clone());
+
     let socket = rustix::net::socket(AddressFamily::INET, SocketType::DGRAM, None)?;
     interface::set_address(&socket, INTERFACE, address.address, address.prefix)?;
     interface::set_up(&socket, INTERFACE)?;

@@ -14,6 +14,7 @@ mod build;
 mod changes;
 mod commands;
 mod compare;
+mod connections;
 mod container;
 mod controls;
 mod copy;
@@ -58,7 +59,7 @@ use types::MachineId;
 use vsock::{VMADDR_CID_ANY, VMADDR_CID_HOST, VsockListener};
 
 use crate::build::BUILD_MODE;
-use crate::protocol::{ImageDefaults, PORT, Phase};
+use crate::protocol::{Address, ImageDefaults, PORT, Phase};
 use crate::sandbox::DEFAULT_USER;
 use main_process::MainProcess;
 use oom::OomLog;
@@ -79,6 +80,8 @@ struct Guest {
     main: OnceLock<MainProcess>,
     /// The machine ID that the host assigned last; `None` in a template.
     machine: Mutex<Option<MachineId>>,
+    /// The address of the network interface, while it may have connections to other machines.
+    address: Mutex<Option<Address>>,
     /// `/dev/urandom`, opened at boot so that nothing a program does to /dev can prevent reseeding.
     urandom: File,
     oom: Arc<OomLog>,
@@ -140,6 +143,7 @@ pub fn main() -> ExitCode {
         programs: Arc::default(),
         workload: Arc::default(),
         main: OnceLock::new(),
+        address: Mutex::default(),
         machine: Mutex::default(),
         urandom,
         oom: Arc::new(OomLog::open()),

@@ -141,7 +141,7 @@ fn serve_one<'a>(
         ToAgent::Build(request) => build::serve(guest, stream, request),
         ToAgent::Compare(request) => guest.trust.suspended(|| compare::serve(guest, stream, request)),
         ToAgent::TrustAuthority { machine, certificate } => guest.trust.serve(stream, machine, &certificate),
-        ToAgent::Address(address) => respond(stream, identity::set_address(&address)),
+        ToAgent::Address(address) => respond(stream, identity::set_address(guest, &address)),
         ToAgent::DropCaches => respond(stream, guest.page_cache.drop_if_grown()),
         ToAgent::ImageVolumes(paths) => {
             guest.commands.set_image_volumes(paths);

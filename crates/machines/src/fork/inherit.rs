@@ -2,7 +2,7 @@
 //! that it names.
 
 use api::wire::{Egress, ForkRequest, RateLimits};
-use node::nat::Ipv4Net;
+use node::guest_network::Ipv4Net;
 
 /// Completes the request for a branch with the restrictions of its parent.
 pub(crate) fn inherit(request: &mut ForkRequest, parent: &node::registry::Machine) {

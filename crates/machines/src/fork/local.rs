@@ -134,7 +134,8 @@ impl Forks {
 
     /// Starts children if this node has room. In a cluster, requests more capacity from the leader if the lease is too small, and
     /// waits if tasks hold that capacity.
-    pub(crate) async fn reserve_and_start(&self, spec: ForkSpec) -> Result<ForkAnswer, OperationError> {
+    pub(crate) async fn reserve_and_start(&self, mut spec: ForkSpec) -> Result<ForkAnswer, OperationError> {
+        self.networks.admit_fork(&mut spec).await?;
         if spec.settings.is_replacement {
             return self.start_in_room(spec, &|each| room_for_successor(each.memory_bytes)).await;
         }

@@ -8,6 +8,7 @@
 //! | `route` | decides where a fork runs; no I/O, no clock |
 //! | `execute` | carries a route out, and routes again if it started nothing |
 //! | `nat` | prefers nodes with NAT for machines that need the internet |
+//! | `together` | keeps the members of private networks on one node |
 //! | `wait` | repeats a fork until there is room |
 //! | `local` | starts children on this node |
 //! | `first_command` | sets the request's variables in those children, and runs its program |
@@ -23,6 +24,7 @@ mod local;
 mod nat;
 mod remote;
 mod route;
+mod together;
 mod wait;
 
 use std::sync::Arc;
@@ -45,6 +47,7 @@ use types::{FullName, NodeId, Tenant};
 use crate::checkpoints::Checkpoints;
 use crate::locator::Locator;
 use crate::names::Reservation;
+use crate::networks::{self, Networks};
 use crate::programs::Programs;
 pub use local::check_amounts;
 pub(crate) use local::spec_of;
@@ -64,6 +67,7 @@ pub struct Forks {
     locator: Arc<Locator>,
     checkpoints: Arc<Checkpoints>,
     programs: Arc<Programs>,
+    pub(crate) networks: Arc<Networks>,
 }
 
 impl Forks {
@@ -80,6 +84,7 @@ impl Forks {
         locator: &Arc<Locator>,
         checkpoints: &Arc<Checkpoints>,
         programs: &Arc<Programs>,
+        networks: &Arc<Networks>,
     ) -> Arc<Self> {
         Arc::new(Self {
             local: local.clone(),
@@ -91,6 +96,7 @@ impl Forks {
             locator: locator.clone(),
             checkpoints: checkpoints.clone(),
             programs: programs.clone(),
+            networks: networks.clone(),
         })
     }
 
@@ -120,6 +126,10 @@ impl Forks {
         first_command::check(&mut request)?;
         self.check_members_run_programs(&request)?;
         if let ForkSource::Machine(given) = &mut request.from {
+            if !request.terms.networks.is_empty() {
+                let remedy = "take a snapshot of the machine, and join the network in a fork of that";
+                return Err(OperationError::new(api::ErrorCode::BadRequest, "a branch cannot join a private network", remedy));
+            }
             let resolved = self.locator.names().resolve(caller, given).await?;
             let id = self.locator.machine_of(caller, &resolved)?;
             *given = id.to_string();
@@ -142,6 +152,11 @@ impl Forks {
             (None, Some(tenant)) => tenant.parse().map_err(NodeError::from)?,
             (None, None) => spec_of(request.clone()).map(|spec| self.local.service().tenant_of(&spec)).unwrap_or_default(),
         };
+        if !request.terms.networks.is_empty() {
+            networks::unqualify(&tenant, &mut request.terms.networks)?;
+            // Two names may have become the same.
+            check_terms(caller, &request.terms, request.count)?;
+        }
         self.secrets.prepare_headers(&tenant, request.terms.egress.as_ref()).await?;
         let reservation = self.reserve_name(&tenant, &request).await?;
         let name = request.name.clone();
@@ -252,9 +267,9 @@ impl Forks {
         labels::check(&request)?;
         let uses_node = !request.terms.publish.is_empty() || !request.terms.volumes.is_empty();
         let uses_node = uses_node || request.terms.egress.as_ref().is_some_and(|egress| !egress.headers.is_empty());
+        let uses_node = uses_node || !request.terms.networks.is_empty();
         if request.on.is_some() || uses_node || !matches!(request.from, ForkSource::Remote(_)) {
-            let message =
-                "a node outside the cluster may only fork a remote image, without `on`, published ports, volumes or headers";
+            let message = "a node outside the cluster may only fork a remote image, without `on`, published ports, volumes, headers or private networks";
             return Err(OperationError::Invalid(message.to_owned()));
         }
         let has_secrets = self.local.member().is_ok_and(|member| {

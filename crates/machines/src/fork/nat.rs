@@ -1,4 +1,4 @@
-//! Placement of machines that need the internet, in a cluster where only some nodes have `--guest-nat`.
+//! Placement of machines that need the internet, in a cluster where only some nodes have `--guest-router` or `--guest-nat`.
 
 use std::cmp::Reverse;
 
@@ -21,7 +21,7 @@ use super::Forks;
 #[derive(Debug, Error)]
 pub enum NatForkError {
     /// All nodes that could give the machine internet access are full.
-    #[error("no node with --guest-nat has free capacity")]
+    #[error("no node with --guest-router or --guest-nat has free capacity")]
     NatNodesFull,
     /// The fork failed for another reason.
     #[error(transparent)]

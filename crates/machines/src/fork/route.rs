@@ -142,6 +142,7 @@ pub(crate) fn route(facts: Facts<'_>, request: &ForkRequest) -> Result<Route, Op
             Some(image)
                 if request.count == 1
                     && request.terms.volumes.is_empty()
+                    && request.terms.networks.is_empty()
                     && is_ready_on(&state, &image, request, own)
                     && !is_busy() =>
             {
@@ -189,7 +190,7 @@ pub(crate) fn check_open(state: &State, node: NodeId) -> Result<(), ClusterError
 }
 
 /// Returns the image to fork, if the cluster knows it.
-fn image_of(state: &State, request: &ForkRequest, caller: &Caller) -> Option<ImageKey> {
+pub(super) fn image_of(state: &State, request: &ForkRequest, caller: &Caller) -> Option<ImageKey> {
     let key = match &request.from {
         ForkSource::Template(name) => {
             let name = caller.name(name).ok()?;

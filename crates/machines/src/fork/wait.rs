@@ -42,7 +42,7 @@ impl Forks {
             let attempt = async {
                 self.quotas.check_machine_quota(tenant, request.count).await?;
                 let may_wait = self.local.member().is_ok_and(|member| member.consensus.stale().has_running_jobs());
-                let answer = self.execute(caller, &request).await?;
+                let answer = self.execute_together(caller, tenant, &request).await?;
                 // A program may be why the fork took long, and its work must not be lost.
                 let has_waited = may_wait && request.exec.is_none() && attempted.elapsed() >= WAITED_MIN;
                 if has_waited && gone() {

@@ -13,14 +13,13 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use agent::compare::CompareRequest;
 use agent::protocol::{
-    Address, Exec, FromAgent, Identity, Outcome, Phase, REVISION_COMPARE, REVISION_STREAMING, STEPS_MAX, Step, TEXT_MAX,
-    ToAgent,
+    Exec, FromAgent, Identity, Outcome, Phase, REVISION_COMPARE, REVISION_STREAMING, STEPS_MAX, Step, TEXT_MAX, ToAgent,
 };
+use network::Link;
 use serde::{Deserialize, Serialize};
 use types::{Guard, MachineId};
 
 use super::blocking::{AgentError, BlockingClient, unexpected};
-use super::network::{Link, PREFIX};
 
 /// Timeout for giving one child its identity. This takes about a second on an emulated CPU, and each of the image's hooks may
 /// take a minute.
@@ -34,6 +33,9 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
 /// Identity steps that a resume must not repeat. Agents of revision 4 and later skip these steps and the image's hooks without
 /// being told to.
 const NOT_ON_RESUME: [&str; 4] = ["hostname", "machine-id", "random-seed", "main"];
+
+/// The identity steps that a child does not need if it keeps its link.
+const NETWORK_STEPS: [&str; 2] = ["connections", "addresses"];
 
 /// Number of reconnects, and the base delay between them, if a connection is reset before the handshake.
 const RECONNECTS: u32 = 5;
@@ -78,12 +80,12 @@ pub struct Identified {
 }
 
 impl Identified {
-    /// Gives a child its identity without addresses. If `warms_up`, it also runs a trivial command. Returns `None` if the image is
+    /// Gives a child its identity, and the addresses of its link. If `warms_up`, it also runs a trivial command. Returns `None` if the image is
     /// not a template, or its agent is too old to set the clock and addresses alone.
     ///
     /// # Errors
     /// As for [`assign`].
-    pub fn new(connect: Reconnect<'_>, id: MachineId, warms_up: bool) -> Result<Option<Self>, AgentError> {
+    pub fn new(connect: Reconnect<'_>, id: MachineId, link: Option<Link>, warms_up: bool) -> Result<Option<Self>, AgentError> {
         let began = Instant::now();
         let open =
             || BlockingClient::handshake(connect().ok_or(AgentError::Gone)?, SPARE_TIMEOUT.saturating_sub(began.elapsed()));
@@ -91,8 +93,8 @@ impl Identified {
         if client.phase() != Phase::Gated || client.revision()? < REVISION_STREAMING {
             return Ok(None);
         }
-        client.send_all(&[identity_message(id, None, &skipped_steps())])?;
-        let readiness = receive_report(&mut client, id, None, Instant::now())?;
+        client.send_all(&[identity_message(id, link, &skipped_steps())])?;
+        let readiness = receive_report(&mut client, id, link, Instant::now())?;
         if warms_up {
             // The first run copies the pages that a command writes, and the second those that the guest's allocators then move on to.
             for _ in 0..2 {
@@ -102,6 +104,12 @@ impl Identified {
             client.revision()?;
         }
         Ok(Some(Self { id, client, readiness }))
+    }
+
+    /// Returns the link that the child has already.
+    #[must_use]
+    pub fn link(&self) -> Option<Link> {
+        self.readiness.link
     }
 
     /// Whether the child can serve a fork: see [`Readiness::allows_spares`].
@@ -117,9 +125,14 @@ impl Identified {
     pub fn start(mut self, link: Option<Link>, since: Instant) -> Result<Readiness, AgentError> {
         self.client.set_timeout(RESUME_TIMEOUT);
         // The agent treats a second identity with the same ID as a resume. User code must not run with wrong addresses, so the
-        // gate opens in the same round trip only if there are none.
-        let update = identity_message(self.id, link, &skipped_steps());
-        let mut updated = if link.is_some() {
+        // gate opens in the same round trip only if they do not change.
+        let is_new_link = link != self.link();
+        let kept_steps = if is_new_link { &[][..] } else { &NETWORK_STEPS };
+        let mut without = skipped_steps();
+        without.extend(kept_steps.iter().map(|step| (*step).to_owned()));
+
+        let update = identity_message(self.id, link, &without);
+        let mut updated = if is_new_link {
             self.client.send_all(&[update])?;
             let updated = receive_report(&mut self.client, self.id, link, since)?;
             self.client.send_all(&[ToAgent::Go])?;
@@ -132,6 +145,7 @@ impl Identified {
             FromAgent::Done => {}
             other => return Err(unexpected(&other)),
         }
+        updated.steps.retain(|step| !kept_steps.contains(&step.name.as_str()));
         let newest = |step: Step| updated.steps.iter().find(|other| other.name == step.name).cloned().unwrap_or(step);
         updated.steps = self.readiness.steps.into_iter().map(newest).collect();
         Ok(Readiness { after: since.elapsed(), ..updated })
@@ -161,11 +175,6 @@ pub struct Fork {
     pub children: u32,
 }
 
-/// Returns the address that the agent is to configure in its guest.
-pub(crate) fn address(link: Link) -> Address {
-    Address { address: link.guest.octets(), prefix: PREFIX, gateway: Some(link.host.octets()) }
-}
-
 /// Sends a child its identity over the stream to its agent. Afterwards, user code may run in the child.
 ///
 /// # Errors
@@ -183,6 +192,25 @@ pub fn assign(
         return Err(AgentError::Timeout { deadline: all });
     }
     send_identity(greet(stream, reconnect, left)?, id, link, &skipped_steps(), fork.since)
+}
+
+/// Gives a running machine the identity of the one that it replaces. If it keeps its link, it also keeps its connections.
+///
+/// # Errors
+/// As for [`assign`].
+pub fn reassign(
+    stream: UnixStream,
+    reconnect: Reconnect<'_>,
+    id: MachineId,
+    link: Option<Link>,
+    is_new_link: bool,
+    since: Instant,
+) -> Result<Readiness, AgentError> {
+    let mut without = skipped_steps();
+    if !is_new_link {
+        without.extend(NETWORK_STEPS.map(str::to_owned));
+    }
+    send_identity(greet(stream, reconnect, TIMEOUT)?, id, link, &without, since)
 }
 
 /// Sets the guest's clock and IP address after a resume. Errors in the guest do not make the resume fail.
@@ -250,7 +278,7 @@ fn identity_message(id: MachineId, link: Option<Link>, without: &[String]) -> To
         hostname: hostname(id),
         seed,
         unix_ns: u64::try_from(now.as_nanos()).unwrap_or(u64::MAX),
-        address: link.map(address),
+        address: link.map(Link::interface),
         without: without.to_vec(),
     })
 }
@@ -280,7 +308,7 @@ fn skipped_steps() -> Vec<String> {
 }
 
 /// Returns a unique hostname, based on the last 12 digits of the machine's ID.
-fn hostname(id: MachineId) -> String {
+pub(crate) fn hostname(id: MachineId) -> String {
     let digits = id.as_uuid().simple().to_string();
     format!("m-{}", &digits[20..])
 }

@@ -4,13 +4,11 @@
 //! |---|---|
 //! | [`blocking`] | blocking client for a guest's agent |
 //! | [`identity`] | the identity that a child receives before user code runs, and its report |
-//! | [`network`] | guest address allocation |
 //! | [`start`] | the record of the programs that a template has started |
 //! | [`template`] | template build inputs and stages |
 
 pub mod blocking;
 pub mod identity;
-pub mod network;
 pub mod sigill;
 pub mod start;
 pub mod template;

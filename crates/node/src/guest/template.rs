@@ -20,9 +20,8 @@ use types::profile::AVX_HINT;
 use types::{MachineId, MemorySize};
 
 use super::blocking::{AgentError, BlockingClient, unexpected};
-use super::network::Link;
 use super::sigill::is_illegal_instruction;
-use super::{guest_error, identity, last_lines, start};
+use super::{guest_error, last_lines, start};
 use crate::engine::{EngineError, ErrorKind};
 use api::wire::ModelChoice;
 
@@ -169,8 +168,8 @@ fn connect(parent: &dyn Parent, step: &str) -> Result<UnixStream, EngineError> {
 ///
 /// # Errors
 /// [`EngineError`] if the agent cannot be reached or fails to set the address.
-pub fn set_address(parent: &dyn Parent, link: Link, deadline: Duration) -> Result<(), EngineError> {
-    let address = ToAgent::Address(identity::address(link));
+pub fn set_address(parent: &dyn Parent, link: network::Link, deadline: Duration) -> Result<(), EngineError> {
+    let address = ToAgent::Address(link.interface());
     with_agent(parent, "setting the guest's address", deadline, |client| client.request_done(&address))
 }
 

@@ -27,8 +27,8 @@ use crate::guest::identity::{self, Fork};
 use crate::guest::start::Start;
 use crate::guest::template::{self, BuildSpec, Parent, Root, Stage};
 use crate::guest::{ended_error, guest_error};
-use crate::nat::Rules;
 use api::wire::ModelChoice;
+use network::Rules;
 
 /// Maximum number of threads that hash and compress a root file system.
 const IMPORT_THREADS_MAX: usize = 4;
@@ -62,17 +62,16 @@ impl KvmEngine {
         let what = Kernel { kernel: &kernel, initrd: Some(&initrd), command_line: &command_line, seed: crate::random::bytes() };
         let start = linux::load(class, &memory, &what).map_err(|error| linux_error(&spec.kernel, &error))?;
 
-        // Create the tap device first, so that a node without a guest network fails at once rather than after a half-minute
+        // Create the link first, so that a node without a guest network fails at once rather than after a half-minute
         // boot.
-        let link = spec.network.then(|| self.make_link(&Rules::default())).transpose()?;
+        let plug = if spec.network { Some(self.network()?.connect(Some(&Rules::default()), None)?) } else { None };
         progress(Stage::Boot);
         let id = MachineId::from_uuid(Uuid::now_v7());
         let parent = self.pool.boot_linux(class, id, memory, Some(disk), start).map_err(pool_error)?;
         let watched = Cancellable { parent: &parent, is_cancelled: &spec.is_cancelled };
         template::wait_for_agent(&watched, spec.deadline)?;
-        if let Some((tap, link)) = &link {
-            parent.plug(tap).map_err(pool_error)?;
-            template::set_address(&parent, *link, spec.deadline)?;
+        if let Some(plug) = plug {
+            template::set_address(&parent, super::links::plug(&parent, plug)?, spec.deadline)?;
         }
 
         progress(Stage::Warm);

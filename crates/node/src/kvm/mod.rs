@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
+use network::{GuestNetwork, Link, Membership, Rules};
 use parking_lot::{Mutex, MutexGuard};
 use types::{CpuProfile, ImageId, MachineId, NodeId, PageIndex, Tenant};
 use vm::class::Devices;
@@ -39,8 +40,6 @@ use super::engine::{
     SpareRequest, Usage,
 };
 use super::guest::identity::Identified;
-use super::guest::network::Link;
-use super::nat::{Nat, Rules};
 use super::network::NetworkSettings;
 use super::offer::ImageServer;
 use super::pager::{Pager, PeerOrigin};
@@ -52,7 +51,6 @@ use crate::engine::named::{SavedImages, reserve_bytes};
 pub use denial::Denial;
 use errors::{pool_error, startup_error, unknown_machine, wrong_proof};
 pub use groups::remove_groups;
-use links::Links;
 use maintenance::Maintenance;
 use remote::Hasher;
 use spares::{Spare, Spares};
@@ -112,12 +110,13 @@ pub fn open(
     let cache = Arc::new(Cache { state: Arc::clone(&state), store: Arc::clone(&saved.store), pager: pager.handle() });
     let maintenance = Maintenance::start(&cache, &saved.migration, *storage)?;
     let hasher = network.listen.map(|_| Hasher::start()).transpose()?;
-    let links = network.guests.map(|guests| Links::open(guests, network.nat.as_ref())).transpose()?;
+    let spare_taps_max = crate::cores::scale(links::SPARE_TAPS_MAX);
+    let network = network.guests.as_ref().map(|guests| GuestNetwork::open(guests, spare_taps_max)).transpose()?.map(Arc::new);
     let node = credentials.identity.node();
-    let spares = Spares::start(&pool, preparation.spare_children)
+    let spares = Spares::start(&pool, preparation.spare_children, network.clone().filter(|network| network.is_routed()))
         .map_err(|error| host_error(format!("cannot start a thread: {error}"), "raise the thread limit (ulimit -u)"))?;
     state.lock().spares = Arc::clone(&spares);
-    let engine = KvmEngine { node, pool, disks, saved, peers, state, pager, cache, maintenance, spares, hasher, links };
+    let engine = KvmEngine { node, pool, disks, saved, peers, state, pager, cache, maintenance, spares, hasher, network };
     Ok((Arc::new(engine), offers))
 }
 
@@ -134,7 +133,7 @@ struct KvmEngine {
     spares: Arc<Spares>,
     /// Hashes images in the background if this node listens, because other nodes request images by digest.
     hasher: Option<Hasher>,
-    links: Option<Links>,
+    network: Option<Arc<GuestNetwork>>,
 }
 
 #[derive(Default)]
@@ -221,16 +220,12 @@ impl Machines for KvmEngine {
         jailed.connect(agent::protocol::PORT).map_err(pool_error)
     }
 
-    fn check_guest_network(&self) -> Result<(), EngineError> {
-        self.links().map(drop)
+    fn guest_network(&self) -> Option<&GuestNetwork> {
+        self.network.as_deref()
     }
 
-    fn plug(&self, machine: MachineId, rules: &Rules) -> Result<Link, EngineError> {
-        self.plug_in(machine, rules)
-    }
-
-    fn nat(&self) -> Option<&Nat> {
-        self.links.as_ref()?.nat.as_deref()
+    fn plug(&self, machine: MachineId, rules: Option<&Rules>, membership: Option<Membership>) -> Result<Link, EngineError> {
+        self.plug_in(machine, rules, membership)
     }
 
     fn set_running(&self, machine: MachineId, is_to_run: bool) -> Result<(), EngineError> {
@@ -487,8 +482,8 @@ impl Engine for KvmEngine {
         self.lock().machines.clear();
         self.pool.stop();
         self.pager.stop();
-        if let Some(nat) = self.nat() {
-            nat.stop();
+        if let Some(network) = &self.network {
+            network.stop();
         }
         self.lock().images.clear();
     }

@@ -6,12 +6,14 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use agent::protocol::PORT;
+use network::{GuestNetwork, Rules};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use types::ImageId;
 use vm::image::Image;
 use vm::pool::{Forecast, ForkOptions, Jailed};
 use vm::{Class, Pool};
 
+use super::links;
 use super::maintenance::LOW_MEMORY_BYTES;
 use crate::engine::SpareRequest;
 use crate::guest::identity::Identified;
@@ -40,6 +42,8 @@ pub(super) struct Spare {
 pub(super) struct Spares {
     /// Maximum number of spare children of one image.
     count_max: u64,
+    /// The guest network, if its links are cheap enough to be made in advance.
+    network: Option<Arc<GuestNetwork>>,
     table: Mutex<Table>,
     changed: Condvar,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -63,6 +67,9 @@ struct Entry {
     demand: Forecast,
     /// Number of children to keep ready.
     wanted: usize,
+    /// Whether new children get their link in advance. They can then serve only forks with a network, so the last two must have had
+    /// one.
+    connects: bool,
     image: Weak<Image>,
     ready: Vec<Spare>,
     preparing: Option<Arc<Jailed>>,
@@ -91,8 +98,8 @@ impl Table {
 
 impl Spares {
     /// Starts the thread that prepares up to `count_max` children of each image.
-    pub(super) fn start(pool: &Arc<Pool>, count_max: u64) -> std::io::Result<Arc<Self>> {
-        let spares = Arc::new(Self { count_max, ..Self::default() });
+    pub(super) fn start(pool: &Arc<Pool>, count_max: u64, network: Option<Arc<GuestNetwork>>) -> std::io::Result<Arc<Self>> {
+        let spares = Arc::new(Self { count_max, network, ..Self::default() });
         let (shared, pool) = (Arc::clone(&spares), Arc::clone(pool));
         *spares.thread.lock() = Some(std::thread::Builder::new().name("spares".to_owned()).spawn(move || shared.run(&pool))?);
         Ok(spares)
@@ -122,6 +129,7 @@ impl Spares {
         table.steady_until = is_steady.then(|| now + STEADY_INTERVAL);
         let old = table.entries.extract_if(.., |entry| entry.request.image == request.image).next();
         let is_alike = |old: &Entry| old.request.limit_bytes == request.limit_bytes && old.image.as_ptr() == Arc::as_ptr(image);
+        let connects = request.is_connected && old.as_ref().is_some_and(|old| old.request.is_connected);
         let mut entry = old.filter(is_alike).unwrap_or_else(|| {
             let image = Arc::downgrade(image);
             Entry {
@@ -129,6 +137,7 @@ impl Spares {
                 forked: now,
                 demand: Forecast::new(RETENTION),
                 wanted: 0,
+                connects,
                 image,
                 ready: Vec::new(),
                 preparing: None,
@@ -143,6 +152,7 @@ impl Spares {
             table.entries.remove(0);
         }
         (entry.request, entry.forked, table.last_fork) = (*request, now, Some(now));
+        entry.connects = connects;
         entry.demand.note(now, u32::try_from(request.count).unwrap_or(u32::MAX));
         entry.wanted = usize::try_from(self.count_max.min(entry.demand.wanted(now, 1).into())).unwrap_or(usize::MAX);
         entry.failed.take_if(|failed| failed.elapsed() >= RETRY_DELAY);
@@ -158,6 +168,7 @@ impl Spares {
         };
         // A new fork takes milliseconds longer, while translating the code that a spare child lacks may take seconds.
         entry.ready.retain(|spare| spare.jailed.ended().is_none() && !spare.jailed.has_outdated_code());
+        entry.ready.retain(|spare| request.is_connected || spare.identified.link().is_none());
         let count = usize::try_from(request.count).unwrap_or(usize::MAX);
         if entry.ready.len() < count || !entry.ready.iter().all(|spare| spare.identified.fits(request.is_connected)) {
             return Vec::new();
@@ -246,11 +257,19 @@ impl Spares {
         let forked = pool.fork(&open, &[id], ForkOptions { limit_bytes: request.limit_bytes, ..ForkOptions::default() }).pop();
         drop(open);
         let jailed = Arc::new(forked.expect("fork returns one result per ID").map_err(|error| error.to_string())?.0);
-        match self.table.lock().entry(request.image).filter(|entry| entry.image.ptr_eq(image)) {
-            Some(entry) => entry.preparing = Some(Arc::clone(&jailed)),
+        let connects = match self.table.lock().entry(request.image).filter(|entry| entry.image.ptr_eq(image)) {
+            Some(entry) => {
+                entry.preparing = Some(Arc::clone(&jailed));
+                entry.connects
+            }
             None => return Ok(None),
-        }
-        let identified = Identified::new(&|| jailed.connect(PORT).ok(), id, warms_up).map_err(|error| error.to_string())?;
+        };
+
+        // The child gets its rules when it is taken.
+        let connect = |network: &Arc<GuestNetwork>| links::plug(&jailed, network.connect(Some(&Rules::deny_all()), None)?);
+        let link = self.network.as_ref().filter(|_| connects).map(connect).transpose().map_err(|error| error.to_string())?;
+        let identified =
+            Identified::new(&|| jailed.connect(PORT).ok(), id, link, warms_up).map_err(|error| error.to_string())?;
         let identified = identified.ok_or("the guest's agent is too old")?;
         jailed.suspend().map_err(|error| error.to_string())?;
         match jailed.private_bytes().map_err(|error| error.to_string())? {

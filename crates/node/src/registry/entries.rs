@@ -1,5 +1,6 @@
 //! Entries of the registry: machines and images.
 
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
@@ -40,6 +41,8 @@ pub struct Machine {
     pub terms: Arc<Terms>,
     /// The allow and deny lists that a machine without a network has inherited. They apply to its connected branches.
     pub offline_egress: Option<Egress>,
+    /// The machine's address on the private networks of its terms.
+    pub private_address: Option<Ipv4Addr>,
     /// The volumes that the machine has mounted or inherited.
     pub volumes: Arc<[api::wire::VolumeMount]>,
     /// The secret from which the machine's access tokens are derived.
@@ -107,6 +110,7 @@ impl Machine {
             vcpus: self.class.vcpu_count(),
             is_connected: self.is_connected(),
             offline_egress: self.offline_egress.clone(),
+            private_address: self.private_address,
             history: None,
             saved_bytes: None,
             is_held: false,
@@ -114,10 +118,16 @@ impl Machine {
         }
     }
 
-    /// Returns whether the machine has, or had, an address in the guest network.
+    /// Returns whether the machine has, or had, a way out into the guest network.
     #[must_use]
     pub fn is_connected(&self) -> bool {
-        self.readiness.as_ref().is_some_and(|readiness| readiness.link.is_some())
+        self.guest_id().is_some()
+    }
+
+    /// Returns the ID by which the guest network knows the machine, if it has a way out.
+    #[must_use]
+    pub fn guest_id(&self) -> Option<network::GuestId> {
+        self.readiness.as_ref()?.link?.guest
     }
 
     /// Returns the allow and deny lists that the machine's branches inherit, if it has any.

@@ -21,6 +21,7 @@ fn machine(id: MachineId) -> Machine {
         created: identity::clock::wall(),
         limit_bytes: None,
         offline_egress: None,
+        private_address: None,
         claim_bytes: 1 << 20,
         purpose: Purpose::User,
         name: None,

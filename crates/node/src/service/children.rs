@@ -19,13 +19,12 @@ use crate::error::NodeError;
 use crate::guest::blocking::BlockingClient;
 use crate::guest::guest_error;
 use crate::guest::identity::{self, Fork, Identified};
-use crate::guest::network::Link;
 use crate::history;
 use crate::metrics;
-use crate::nat::Rules;
 use crate::published::{Ports, Published};
 use crate::registry::{Image, Machine, Origin};
 use crate::settings::{MachineSettings, generate_secret};
+use network::Rules;
 
 /// Timeout for another handshake with an agent that is already known to be running.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -42,12 +41,16 @@ impl Machines {
         let (began, is_resume) = (Instant::now(), spec.settings.was.is_some());
         let has_agent = image.facts.class.devices() != Devices::None;
         let has_interface = matches!(image.facts.class.devices(), Devices::Linux { network: true, .. });
-        let is_connected = spec.network || spec.settings.rules.is_some() && has_interface && self.engine.nat().is_some();
+        // Rules alone connect a machine where that is possible, but open no way out of an internal network.
+        let is_member = !spec.settings.networks().is_empty();
+        let follows_rules = spec.settings.rules.is_some() && has_interface && self.engine.gateway().is_some();
+        let is_connected = spec.network || follows_rules && !is_member;
         let rules = is_connected.then(|| spec.settings.rules.clone().unwrap_or_default());
         let rules = rules.map(|rules| self.with_interception(rules, &image.facts.tenant));
         // A job keeps the processors busy, so spare children would only add work.
         let is_plain = spec.settings.terms.rate_limits.is_empty()
             && spec.settings.terms.volumes.is_empty()
+            && !is_member
             && !spec.settings.is_inspection();
         let node = *self.node.lock();
         let spares = (has_agent && !is_resume && !spec.settings.purpose.is_task() && is_plain).then_some(SpareRequest {
@@ -142,7 +145,7 @@ impl Machines {
             let _starting = OnDrop(|| self.registry.finish_starting(&[id]));
             let started = self.engine.set_running(id, true).and_then(|()| {
                 let first = began.elapsed();
-                let link = network.map(|rules| self.connect_network(id, rules)).transpose()?;
+                let link = self.connect_spare(id, identified.link(), network)?;
                 Ok((first, identified.start(link, began).map_err(|error| guest_error("setting the clock", &error, &[]))?))
             });
             let (first, readiness) = started
@@ -164,11 +167,6 @@ impl Machines {
         // Each guest has to install a CA, which is worth a thread.
         let spares: Vec<_> = spares.map(|spare| Mutex::new(Some(spare))).collect();
         in_parallel(&spares, |spare| start(spare.lock().take()?)).into_iter().flatten().collect()
-    }
-
-    /// Gives a child its network, and the CA of its secrets, before its programs run.
-    fn connect_network(&self, id: MachineId, rules: &Rules) -> Result<Link, EngineError> {
-        self.engine.plug(id, rules).inspect(|_| self.install_authority_early(id, rules))
     }
 
     /// Forks and registers children. Returns those that run.
@@ -233,6 +231,7 @@ impl Machines {
             class: image.facts.class,
             terms: Arc::clone(&spec.settings.terms),
             offline_egress: was.map_or(inherited_egress, |was| was.offline_egress.clone()),
+            private_address: spec.settings.private_addresses.lock().pop(),
             volumes: inherited.chain(opened).map(Into::into).collect(),
             secret: was.map_or_else(generate_secret, |was| was.secret.clone()),
             published: Arc::default(),
@@ -270,7 +269,7 @@ impl Machines {
     ) -> Vec<MachineId> {
         let result = in_parallel(&ids, |id| {
             self.mount_volumes(*id, &settings.volumes)?;
-            let link = network.map(|rules| self.connect_network(*id, rules)).transpose()?;
+            let link = self.connect_network(*id, network)?;
             let stream = self.engine.connect(*id)?;
             let reconnect = || self.engine.connect(*id).ok();
             if settings.is_inspection() {
@@ -405,7 +404,8 @@ fn describe_child(machine: &Machine, warnings: Vec<String>) -> Child {
         had_shell: forked.times.had_shell,
         verified_pages: *verified_pages,
         ready_us: readiness.as_ref().map(|readiness| us(readiness.after)),
-        address: readiness.as_ref().and_then(|readiness| readiness.link).map(|link| link.guest.to_string()),
+        address: readiness.as_ref().and_then(|readiness| readiness.link).map(|link| link.address().to_string()),
+        private_address: machine.private_address.map(|address| address.to_string()),
         published: published.iter().map(Published::view).collect(),
         warnings,
         node: None,

@@ -91,7 +91,7 @@ impl Service {
     /// Returns whether this node gives machines internet access.
     #[must_use]
     pub fn has_nat(&self) -> bool {
-        self.engine.nat().is_some()
+        self.engine.gateway().is_some()
     }
 
     /// Returns the CPU that guests see on this node.

@@ -8,7 +8,7 @@ use vm::Class;
 use vm::class::Devices;
 
 use super::{Service, check_count};
-use crate::engine::{Freeze, Guest, ImageFacts, OpenSpec};
+use crate::engine::{Freeze, Guest, ImageFacts, OpenSpec, no_guest_network};
 use crate::error::NodeError;
 use crate::metrics;
 use crate::peers::HOLDERS_MAX;
@@ -85,6 +85,12 @@ pub fn remote_fork_timeout(children: u64) -> Duration {
     REMOTE_FORK_TIMEOUT + REMOTE_FORK_TIMEOUT_PER_CHILD * u32::try_from(children).unwrap_or(u32::MAX)
 }
 
+impl ForkSpec {
+    fn needs_interface(&self) -> bool {
+        self.network || !self.settings.networks().is_empty()
+    }
+}
+
 impl ForkFrom {
     /// Returns whether forking from this source creates a new image. No other caller knows about such an image.
     pub(super) fn makes_an_image(&self) -> bool {
@@ -100,12 +106,12 @@ impl Service {
     pub fn fork(&self, spec: &ForkSpec) -> Result<ForkReport, NodeError> {
         let began = Instant::now();
         check_numbers(spec)?;
-        if spec.network {
-            // Check that the guest network is available before freezing or forking anything.
-            self.engine.check_guest_network()?;
-            if spec.settings.rules.is_some() && self.engine.nat().is_none() {
-                return Err(NodeError::NoNat);
-            }
+        // Check that the guest network is available before freezing or forking anything.
+        if spec.needs_interface() && self.engine.guest_network().is_none() {
+            return Err(no_guest_network().into());
+        }
+        if spec.network && spec.settings.rules.is_some() && self.engine.gateway().is_none() {
+            return Err(NodeError::NoNat);
         }
         self.admit_fork(spec, spec.count)?;
         let (image, freeze) = self.origin_of(spec)?;
@@ -188,7 +194,7 @@ pub(super) fn check_image(image: &Image, spec: &ForkSpec) -> Result<(), NodeErro
         return Err(NodeError::NotVerifiable { id: id() });
     }
     let has_interface = matches!(facts.class.devices(), Devices::Linux { network: true, .. });
-    if spec.network && !has_interface { Err(NodeError::NoNetworkCard { id: id() }) } else { Ok(()) }
+    if spec.needs_interface() && !has_interface { Err(NodeError::NoNetworkCard { id: id() }) } else { Ok(()) }
 }
 
 /// Checks that the children of an image can mount the requested volumes, and that those have been opened.

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use agent::sandbox::NAME_SERVER;
 use api::wire::{Effect, Event, History, Inheritance, Lifecycle};
+use network::{GuestId, Rules};
 use types::{ImageId, MachineId, Reason, Tenant};
 use uuid::Uuid;
 use vm::class::Devices;
@@ -13,7 +14,7 @@ use super::machines::Machines;
 use super::{OnDrop, Service};
 use crate::engine::{EngineError, ErrorKind};
 use crate::error::NodeError;
-use crate::guest::identity::{self, Fork};
+use crate::guest::identity;
 use crate::history::{Ancestor, Merged, difference, origin, sum, union, with_event, with_merge};
 use crate::lifecycle::{Step, transition};
 use crate::published::{Ports, Published};
@@ -38,7 +39,7 @@ impl Machines {
         let outbound = flows.unwrap_or_default().into_iter().filter(|flow| *flow.peer.ip() != NAME_SERVER);
         let effect = |flow: vm::Flow| Effect {
             machine: id,
-            name: self.engine.nat().and_then(|nat| nat.name_of(link.guest, *flow.peer.ip())),
+            name: self.engine.gateway().zip(link.guest).and_then(|(gateway, guest)| gateway.name_of(guest, *flow.peer.ip())),
             address: *flow.peer.ip(),
             port: flow.peer.port(),
             protocol: if flow.is_tcp { "tcp" } else { "udp" }.to_owned(),
@@ -84,12 +85,10 @@ impl Machines {
         self.add_event(guard, event, effects)
     }
 
-    /// Returns the running machine that has this address in the guest network.
+    /// Returns the running machine that the guest network knows by this ID.
     #[must_use]
-    pub fn at_address(&self, address: std::net::Ipv4Addr) -> Option<Machine> {
-        let has_address =
-            |machine: &Machine| machine.readiness.as_ref().and_then(|of| of.link).is_some_and(|link| link.guest == address);
-        self.registry.running_where(has_address)
+    pub fn of_guest(&self, guest: GuestId) -> Option<Machine> {
+        self.registry.running_where(|machine| machine.guest_id() == Some(guest))
     }
 
     /// Returns what the children inherit of a machine that has just been frozen as `image`.
@@ -236,6 +235,8 @@ impl Service {
             let terms = Arc::make_mut(&mut machine.terms);
             (terms.labels, terms.publish) = (old.terms.labels.clone(), old.terms.publish.clone());
             terms.egress.clone_from(&old.terms.egress);
+            terms.networks.clone_from(&old.terms.networks);
+            machine.private_address = old.private_address;
             (terms.lifetime_ms, terms.at_end) = (old.terms.lifetime_ms, old.terms.at_end);
             (machine.secret, machine.parent) = (old.secret.clone(), old.parent);
             machine.published = live.map(|live| Arc::clone(&live.published)).unwrap_or_default();
@@ -255,21 +256,33 @@ impl Service {
             tracing::warn!(machine = %id, %error, "cannot publish ports again");
         }
         if machines.known(id).is_some_and(|machine| machine.class.devices() != Devices::None) {
-            // The new identity would remove a CA that was installed for the successor's own ID.
-            if link.is_some()
-                && let Ok(rules) = old.terms.egress.as_ref().map(crate::nat::Rules::of).transpose()
-            {
-                machines.install_authority_early(id, &machines.with_interception(rules.unwrap_or_default(), &old.tenant));
+            let rules = old.terms.egress.as_ref().map(Rules::of).transpose()?.unwrap_or_default();
+            let rules = old.is_connected.then(|| machines.with_interception(rules, &old.tenant));
+
+            // The successor was forked outside the machine's private networks. Either way the CA is installed again, because the
+            // new identity would remove one that was installed for the successor's own ID.
+            let is_new_link = old.private_address.is_some();
+            if is_new_link {
+                link = machines.connect_network(id, rules.as_ref()).map_err(|error| machines.end_failed(id, error))?;
+            } else if let Some(rules) = &rules {
+                machines.install_authority_early(id, rules);
             }
-            let fork = Fork { since: began, children: 1 };
+
             let assign = |stream| {
-                let assigned = identity::assign(stream, &|| self.engine.connect(id).ok(), id, link, fork);
+                let assigned = identity::reassign(stream, &|| self.engine.connect(id).ok(), id, link, is_new_link, began);
                 assigned.map_err(|error| crate::guest::guest_error("setting the identity", &error, &[]))
             };
             match self.engine.connect(id).and_then(assign) {
                 Ok(readiness) => machines.registry.ready(id, readiness),
                 Err(error @ EngineError { kind: ErrorKind::Ended(_), .. }) => return Err(machines.end_failed(id, error)),
-                Err(error) => tracing::warn!(machine = %id, %error, "the guest keeps its previous host name"),
+                Err(error) => {
+                    tracing::warn!(machine = %id, %error, "the guest keeps its previous host name and address");
+                    machines.registry.change(guard, |machine| {
+                        if let Some(readiness) = &mut machine.readiness {
+                            Arc::make_mut(readiness).link = link;
+                        }
+                    })?;
+                }
             }
         }
         Ok(())

@@ -9,7 +9,7 @@ use types::{Digest, MachineId, Tenant};
 use super::{Machines, in_parallel};
 use crate::guest::blocking::{AgentError, BlockingClient, unexpected};
 use crate::guest::identity::greet;
-use crate::nat::Rules;
+use network::Rules;
 
 /// Timeout for all guests of a fork together, since a guest can hold up its own installation.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -26,8 +26,8 @@ static ROOTS: LazyLock<Vec<u8>> = LazyLock::new(|| {
 impl Machines {
     /// Adds the interception of a tenant's requests to a guest's rules, if the tenant has secrets or the rules have headers.
     pub(super) fn with_interception(&self, rules: Rules, tenant: &Tenant) -> Rules {
-        match self.engine.nat() {
-            Some(nat) => nat.with_interception(rules, tenant),
+        match self.engine.gateway() {
+            Some(gateway) => gateway.with_interception(rules, tenant),
             None => rules,
         }
     }

@@ -22,8 +22,8 @@ use super::{OnDrop, Outcome, batch_outcome, in_parallel};
 use crate::engine::{Ended, Engine, EngineError, ErrorKind, Residency, Usage};
 use crate::error::NodeError;
 use crate::metrics;
-use crate::nat::Rules;
 use crate::registry::{Machine, MachineGuard, Registry};
+use network::Rules;
 
 /// Bytes of console output kept for each ended machine. For 10,000 ended machines this adds up to 40 MiB.
 const ENDED_CONSOLE_BYTES: usize = 4096;
@@ -236,10 +236,10 @@ impl Machines {
         let rules = Rules::of(&egress)?;
         let machine = self.registry.running_machine(guard.id())?;
         let rules = self.with_interception(rules, &machine.tenant);
-        let link = machine.readiness.and_then(|readiness| readiness.link);
-        let (nat, link) = self.engine.nat().zip(link).ok_or(NodeError::NoNat)?;
+        let network = self.engine.guest_network().filter(|network| network.gateway().is_some());
+        let (network, guest) = network.zip(machine.guest_id()).ok_or(NodeError::NoNat)?;
 
-        nat.set(link.guest, &rules).map_err(EngineError::from)?;
+        network.set_rules(guest, &rules).map_err(EngineError::from)?;
         self.install_authority(&[guard.id()], &rules);
         self.registry.change(guard, |machine| Arc::make_mut(&mut machine.terms).egress = Some(egress))
     }
@@ -247,6 +247,12 @@ impl Machines {
     /// Waits until no other operation may change a machine.
     pub async fn guard(&self, id: MachineId) -> MachineGuard {
         self.registry.guard(id).await
+    }
+
+    /// Returns the machines on private networks that run, or are just leaving their workers.
+    #[must_use]
+    pub fn members(&self) -> Vec<Machine> {
+        self.registry.members()
     }
 
     /// Returns a running or ended machine on this node.

@@ -27,7 +27,8 @@ mod history;
 pub mod idle;
 mod images;
 mod interception;
-pub mod machines;
+pub mod links;
+mod machines;
 pub mod memory;
 mod parallel;
 pub mod pause;
@@ -98,10 +99,10 @@ impl Service {
         self.engine.pool()
     }
 
-    /// Returns the NAT that gives guests outbound access, if this node manages it.
+    /// Returns the gateway, if this node filters its guests' traffic and gives them internet access.
     #[must_use]
-    pub fn nat(&self) -> Option<&crate::nat::Nat> {
-        self.engine.nat()
+    pub fn gateway(&self) -> Option<&network::Gateway> {
+        self.engine.gateway()
     }
 
     /// Returns the numbers of machines and images.

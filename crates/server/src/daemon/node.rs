@@ -110,8 +110,8 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
             tracing::info!(%address, "listening for users over HTTPS");
             app.set_https(HttpsEndpoint { address, has_custom_certificate: wanted.certificate.is_some() });
         }
-        crate::guest_claims::start(app.services()).map_err(StartError::Runtime)?;
-        crate::secret_proxy::start(app.services()).map_err(StartError::Runtime)?;
+        crate::guest_claims::start(app.services());
+        crate::secret_proxy::start(app.services());
         app.services().metering.start_metering(data.path().join("usage"));
         if let Some(gateway) = gateway {
             tokio::spawn(gateway.serve(app.gateway()));

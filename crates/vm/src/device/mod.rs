@@ -249,10 +249,10 @@ impl Bus {
         }
     }
 
-    /// Connects the network card to a tap device. Without a card the tap is closed.
-    pub(crate) fn plug(&mut self, tap: OwnedFd) {
+    /// Connects the network card to a link. Without a card the link is closed.
+    pub(crate) fn plug(&mut self, link: OwnedFd, framing: crate::Framing) {
         if let Some(net) = self.virtio.as_mut().and_then(|virtio| virtio.net.as_mut()) {
-            net.plug(tap, self.ram.as_ref());
+            net.plug(link, framing, self.ram.as_ref());
         }
     }
 
@@ -273,10 +273,10 @@ impl Bus {
     pub(crate) fn interest(&self) -> Interest {
         let Some(virtio) = &self.virtio else { return Interest::default() };
         let net = |queue| virtio.net.as_ref().filter(|net| net.serves(queue)).map(|net| &net.device);
-        let receive_delay = net(virtio::net::RECEIVE).map(Net::receive_delay).filter(|delay| !delay.is_zero());
-        let tap = net(virtio::net::RECEIVE).filter(|_| receive_delay.is_none()).and_then(Net::interest);
+        let receive_delay = net(virtio::net::RECEIVE).and_then(Net::receive_delay);
+        let link = virtio.net.as_ref().and_then(|net| net.device.interest(net.serves(virtio::net::RECEIVE)));
         Interest {
-            descriptors: virtio.vsock.device.sockets().chain(tap.map(|tap| (tap, PollFlags::IN))).collect(),
+            descriptors: virtio.vsock.device.sockets().chain(link).collect(),
             disk_events: Some(virtio.disks.events()).filter(|events| !events.is_empty()),
             timeout: [receive_delay, net(virtio::net::TRANSMIT).and_then(Net::deferred), virtio.disks.delay()]
                 .into_iter()
@@ -299,7 +299,7 @@ impl Bus {
             if net.device.is_plugged() || net.device.deferred() == Some(Duration::ZERO) {
                 net.kick(virtio::net::TRANSMIT, ram);
             }
-            if !net.device.serve_tap() {
+            if !net.device.serve_link() {
                 net.config_has_changed();
             }
             if net.device.has_frames() {

@@ -245,7 +245,7 @@ pub(crate) fn limit_address_space(jail: &Jail, class: Class, backend: Backend) -
     let file_bytes = Some(class.memory().bytes().max(x86::SHARED_CODE_FILE_LEN as u64));
     rustix::process::setrlimit(Resource::Fsize, Rlimit { current: file_bytes, maximum: file_bytes })?;
     // Each software CPU maps its own and the shared code, decoded and translated, and its own translated code twice.
-    let vcpu_bytes = if backend == Backend::Soft { 448 << 20 } else { 256 << 20 };
+    let vcpu_bytes = if backend == Backend::Soft { 448 << 20 } else { 32 << 20 };
     let most = class.memory().bytes() + (224 << 20) + u64::from(class.vcpu_count()) * vcpu_bytes;
     Ok(rustix::process::setrlimit(Resource::As, Rlimit { current: Some(most), maximum: Some(most) })?)
 }

@@ -10,6 +10,7 @@
 
 pub(crate) mod apply;
 pub mod cgroup;
+pub mod router;
 pub mod syscalls;
 pub mod users;
 

@@ -7,6 +7,7 @@
 //! | [`FIRST_PARENT`] | the builder of a first parent, from boot until the freeze, which remaps its memory; a builder that decodes shared code |
 //! | [`CONTROL`] | a worker's main thread, which takes over when the builder has exited, and its copiers |
 //! | [`VCPU`] | each vCPU's thread |
+//! | [`ROUTER`] | the router of the guest network |
 //!
 //! With the software CPU, KVM ioctls are not allowed.
 
@@ -276,6 +277,31 @@ pub const ZYGOTE: &[Allowed] = &[
     allowed!(tgkill, SYS_tgkill, Any, "called by the C library when a worker aborts"),
 ];
 
+/// System calls of the router. It can use the descriptors that the node sends it, and can open or redirect none.
+pub const ROUTER: &[Allowed] = &[
+    allowed!(recvmsg, SYS_recvmsg, Any, "receives the node's messages and sockets"),
+    allowed!(read, SYS_read, Any, "reads frames and sockets"),
+    allowed!(write, SYS_write, Any, "writes frames, sockets and messages to the node"),
+    allowed!(shutdown, SYS_shutdown, Any, "passes on a half-close"),
+    allowed!(setsockopt, SYS_setsockopt, OneOf(2, &[("SO_LINGER", 13)]), "lets a finished connection close without a reset"),
+    allowed!(close, SYS_close, Any, "closes sockets and links"),
+    allowed!(fcntl, SYS_fcntl, OneOf(1, CHECK), "debug builds of the standard library check that a file descriptor is open"),
+    allowed!(epoll_create1, SYS_epoll_create1, Any, "sets up the event loop"),
+    allowed!(epoll_ctl, SYS_epoll_ctl, Any, "adds sockets and links to the event loop"),
+    allowed!(epoll_pwait, SYS_epoll_pwait, Any, "waits for events"),
+    allowed!(ppoll, SYS_ppoll, Any, "checks whether a guest is behind with reading"),
+    allowed!(clock_gettime, SYS_clock_gettime, Any, "reads the clock if the vDSO cannot"),
+    allowed!(brk, SYS_brk, Any, "grows and shrinks the heap"),
+    allowed!(mmap, SYS_mmap, OneOf(2, &[("PROT_READ|PROT_WRITE", 3)]), "allocates large buffers"),
+    allowed!(mremap, SYS_mremap, Any, "grows large buffers"),
+    allowed!(munmap, SYS_munmap, Any, "frees large buffers"),
+    allowed!(futex, SYS_futex, Any, "called by the unwinder after a panic"),
+    allowed!(gettid, SYS_gettid, Any, "called by the standard library to report a panic"),
+    allowed!(sigaltstack, SYS_sigaltstack, Any, "called by the standard library at exit"),
+    allowed!(restart_syscall, SYS_restart_syscall, Any, "resumes a wait that a signal interrupted"),
+    allowed!(exit_group, SYS_exit_group, Any, "exits once the node has"),
+];
+
 /// The seccomp filters, which the zygote compiles once for all workers.
 #[derive(Debug)]
 pub(crate) struct Filters {
@@ -305,7 +331,7 @@ pub(crate) fn confine_thread(jail: &Jail, filter: &BpfProgram) -> io::Result<()>
     seccompiler::apply_filter(filter).map_err(io::Error::other)
 }
 
-fn compile(tables: &[&[Allowed]], backend: Backend) -> io::Result<BpfProgram> {
+pub(super) fn compile(tables: &[&[Allowed]], backend: Backend) -> io::Result<BpfProgram> {
     let mut rules: BTreeMap<i64, Vec<SeccompRule>> = BTreeMap::new();
     let mut unconditional = std::collections::BTreeSet::new();
     for allowed in tables.iter().copied().flatten() {
@@ -353,7 +379,7 @@ mod tests {
     #[test]
     fn vcpu_filter_is_small_and_tables_have_no_duplicates() {
         assert!(VCPU.len() <= 20);
-        for table in [VCPU, CONTROL, FIRST_PARENT, ZYGOTE] {
+        for table in [VCPU, CONTROL, FIRST_PARENT, ZYGOTE, ROUTER] {
             let mut names: Vec<_> = table.iter().map(|allowed| allowed.name).collect();
             names.sort_unstable();
             let count = names.len();

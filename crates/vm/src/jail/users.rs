@@ -36,6 +36,11 @@ pub(crate) fn uid_of_worker(pool: u32, worker: u64) -> u32 {
     nth(&AVAILABLE.workers, worker_index(pool, worker))
 }
 
+/// Returns the ID for the router: the last of a pool, which workers reach last.
+pub(super) fn uid_of_router() -> u32 {
+    uid_of_worker(0, (UIDS_OF_POOL - 1).into())
+}
+
 fn worker_index(pool: u32, worker: u64) -> u32 {
     // Multiply the PID by 37, so that nodes with consecutive PIDs get different ID ranges even if each has several pools.
     let share = std::process::id().wrapping_mul(37).wrapping_add(pool) % POOLS;

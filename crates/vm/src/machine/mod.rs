@@ -260,9 +260,9 @@ impl Machine {
         self.bus().connect(port, socket);
     }
 
-    /// Connects the guest's network card to a non-blocking tap device. If the guest has no card, the tap is closed.
-    pub fn plug(&self, tap: OwnedFd) {
-        self.bus().plug(tap);
+    /// Connects the guest's network card to a non-blocking tap or socket. If the guest has no card, that is closed.
+    pub fn plug(&self, link: OwnedFd, framing: crate::Framing) {
+        self.bus().plug(link, framing);
     }
 
     /// Returns the outbound traffic of the network card, by destination.

@@ -234,12 +234,12 @@ impl Jailed {
         slot.ok_or_else(|| self.ended().map_or_else(no_room, PoolError::Ended))
     }
 
-    /// Connects the guest's network card to a tap device.
+    /// Connects the guest's network card to a non-blocking tap or socket, in place of any other.
     ///
     /// # Errors
     /// If the machine stops or the worker times out.
-    pub fn plug(&self, tap: &crate::Tap) -> Result<(), PoolError> {
-        self.request_done(&ToWorker::Plug, &[tap.as_fd()])
+    pub fn plug(&self, link: impl AsFd, framing: crate::Framing) -> Result<(), PoolError> {
+        self.request_done(&ToWorker::Plug(framing), &[link.as_fd()])
     }
 
     /// Pauses the machine, or resumes it.

@@ -486,7 +486,7 @@ impl AsFd for Worker {
 /// Bytes that a worker may use besides its guest's pages: for the process, its vCPUs, KVM's tables and page tables.
 fn overhead_bytes(class: Class, backend: Backend) -> u64 {
     // A software CPU keeps up to 8 MiB of decoded code, 64 MiB of translated code, and their tables.
-    let vcpu_bytes = if backend == Backend::Soft { 112 << 20 } else { 64 << 20 };
+    let vcpu_bytes = if backend == Backend::Soft { 112 << 20 } else { 16 << 20 };
     (16 << 20) + u64::from(class.vcpu_count()) * vcpu_bytes + class.memory().bytes() / 64
 }
 

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 /// Maximum length of an interface name in bytes: `IFNAMSIZ` minus the terminating NUL.
 const NAME_MAX: usize = 15;
@@ -36,6 +36,12 @@ impl Tap {
         // SAFETY: the request reads and writes one `ifreq`.
         check(unsafe { libc::ioctl(file.as_raw_fd(), TUNSETIFF, &raw mut request) })?;
         Ok(Self(file))
+    }
+}
+
+impl From<Tap> for OwnedFd {
+    fn from(tap: Tap) -> Self {
+        tap.0.into()
     }
 }
 

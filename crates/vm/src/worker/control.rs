@@ -327,13 +327,13 @@ impl Control {
                     self.machine.connect(port, socket);
                 }
             }
-            ToWorker::Plug => match descriptors.into_iter().next() {
-                Some(tap) => {
-                    self.machine.plug(tap);
+            ToWorker::Plug(framing) => match descriptors.into_iter().next() {
+                Some(link) => {
+                    self.machine.plug(link, framing);
                     self.send(&FromWorker::Done);
                 }
                 None => {
-                    let failed = super::failure("attaching the tap device", &io::Error::from(io::ErrorKind::NotFound));
+                    let failed = super::failure("connecting the network card", &io::Error::from(io::ErrorKind::NotFound));
                     super::fail_and_exit(&self.shared, &failed)
                 }
             },

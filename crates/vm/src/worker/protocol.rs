@@ -217,8 +217,8 @@ pub enum ToWorker {
         /// The guest's port.
         port: u32,
     },
-    /// Connect the network card to a tap device. Carries the tap, which must be non-blocking.
-    Plug,
+    /// Connect the network card to a link. Carries its descriptor, which must be non-blocking.
+    Plug(crate::Framing),
     /// The first request, in place of [`ToWorker::Build`]: build a shell whose guest sees a CPU that the worker does not know
     /// yet.
     BuildGiven {

@@ -277,20 +277,20 @@ fn net_forwards_frames_and_polls_the_tap_only_with_free_space() {
     let pair = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::NONBLOCK, None);
     let (ours, its) = pair.unwrap();
     let mut driver = Driver::new(Net::new());
-    driver.transport.device.plug(its);
+    driver.transport.device.plug(its, crate::Framing::Single);
     driver.transport.config_has_changed();
     assert_eq!((driver.read(0x106), driver.read(0x60)), (1, 2), "the driver is told that there is a link");
     let frame = [7; 60];
     driver.send(1, &[&[0xFF; net::HEADER][..], &frame].concat(), 0);
     let mut buffer = [0; 72];
     assert!(rustix::io::read(&ours, &mut buffer).is_err(), "a vCPU's thread has written to the tap");
-    driver.transport.device.serve_tap();
+    driver.transport.device.serve_link();
     let count = rustix::io::read(&ours, &mut buffer).unwrap();
     assert_eq!(buffer[..count], frame, "the virtio header is stripped");
     let mut sent = 0;
-    while driver.transport.device.interest().is_some() {
+    while driver.transport.device.interest(true).is_some() {
         rustix::io::write(&ours, &frame).unwrap();
-        assert!(driver.transport.device.serve_tap());
+        assert!(driver.transport.device.serve_link());
         sent += 1;
     }
     assert_eq!(sent, 64, "the queue is bounded");
@@ -301,7 +301,7 @@ fn net_forwards_frames_and_polls_the_tap_only_with_free_space() {
     driver.send(net::RECEIVE, &[], 20);
     assert_eq!(driver.used(net::RECEIVE), (2, 0), "a frame longer than the buffer is dropped");
     drop(ours);
-    assert!(!driver.transport.device.serve_tap() && driver.transport.device.interest().is_none());
+    assert!(!driver.transport.device.serve_link() && driver.transport.device.interest(true).is_none());
     assert_eq!(driver.read(0x106), 0, "a removed tap takes the link down and is not polled");
 }
 

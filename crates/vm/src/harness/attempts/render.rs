@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use super::{Case, Given, Refusal, Thread, cases};
 use crate::jail::Mechanism;
-use crate::jail::syscalls::{Allowed, Arguments, CONTROL, FIRST_PARENT, VCPU, ZYGOTE};
+use crate::jail::syscalls::{Allowed, Arguments, CONTROL, FIRST_PARENT, ROUTER, VCPU, ZYGOTE};
 
 /// Renders the tables of allowed system calls as Markdown.
 #[must_use]
@@ -15,6 +15,7 @@ pub fn render_syscalls() -> String {
         ("Control thread and copiers", CONTROL),
         ("Builder of a first parent, in addition to the control thread's", FIRST_PARENT),
         ("Zygote and shell builders, in addition to all of the above", ZYGOTE),
+        ("Router of the guest network", ROUTER),
     ] {
         section(&mut page, title, "| system call | arguments | why |\n|---|---|---|");
         for Allowed { name, arguments, why, .. } in table {

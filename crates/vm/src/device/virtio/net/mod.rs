@@ -1,11 +1,13 @@
-//! A network card (virtio 1.2, section 5.1): passes frames between the guest and a tap device that the node hands over. Without
-//! a tap the link is down. A child has its own tap or none, and does not inherit frames in transit.
+//! A network card (virtio 1.2, section 5.1): passes frames between the guest and a link that the node hands over, which is a tap
+//! device or a socket to the router. Without one the link is down. A child has its own link or none, and does not inherit frames
+//! in transit.
 //!
-//! Only the control thread reads and writes the tap; a few frames are queued between it and the rings. When a queue is
-//! full, frames wait in the ring or in the tap.
+//! Only the control thread reads and writes the link; a few frames are queued between it and the rings. When a queue is
+//! full, frames wait in the ring or in the link.
 
 pub(crate) mod coalesce;
 pub(crate) mod flows;
+pub(crate) mod link;
 
 use std::collections::VecDeque;
 use std::io::{Read, Write};
@@ -13,7 +15,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustix::io::Errno;
+use rustix::event::PollFlags;
 use virtio_queue::{Queue, QueueOwnedT, QueueT};
 use vm_memory::{Bytes, GuestAddress};
 
@@ -23,6 +25,7 @@ use crate::device::BadDeviceState;
 use crate::sys::guest_memory::Ram;
 use coalesce::{Packet, Segment};
 use flows::Flows;
+use link::{Framing, Link};
 
 pub(crate) const RECEIVE: u16 = 0;
 pub(crate) const TRANSMIT: u16 = 1;
@@ -30,11 +33,11 @@ pub(crate) const TRANSMIT: u16 = 1;
 const FRAME_MAX: usize = (64 << 10) + HEADER;
 /// Minimum frame size: the virtio header, two MAC addresses and the EtherType.
 const FRAME_MIN: usize = HEADER + 14;
-/// Size of the virtio header, which precedes each frame in the guest's buffers but not on the tap.
+/// Size of the virtio header, which precedes each frame in the guest's buffers but not on the link.
 pub(crate) const HEADER: usize = 12;
 /// Maximum number of queued frames in each direction.
 const WAITING_MAX: usize = 64;
-/// No more frames are read from the tap while this many bytes are queued for the guest.
+/// No more frames are read from the link while this many bytes are queued for the guest.
 const WAITING_BYTES_MAX: usize = 256 << 10;
 /// Ethernet types that are not sent to the host: IPv6, and the VLAN tags that could wrap it. The host filters guests by their IPv4
 /// addresses, and `disable_ipv6` of a tap is undone by any later write to `net.ipv6.conf.all.disable_ipv6`.
@@ -51,15 +54,14 @@ pub(super) const OFFLOADS: u64 = F_GUEST_CSUM | F_GUEST_TSO4 | F_MRG_RXBUF;
 /// The network card.
 #[derive(Debug)]
 pub(crate) struct Net {
-    /// The tap device, in non-blocking mode. Each read or write is one frame.
-    tap: Option<Arc<OwnedFd>>,
+    link: Option<Link>,
     mac: [u8; 6],
     has_offloads: bool,
     to_guest: VecDeque<Packet>,
     to_host: VecDeque<Vec<u8>>,
     receive_throttle: Throttle,
     transmit_throttle: Throttle,
-    /// Whether frames were left in the transmit queue, because of the rate limit or because too many wait for the tap.
+    /// Whether frames were left in the transmit queue, because of the rate limit or because too many wait for the link.
     has_deferred: bool,
     pub(crate) flows: Flows,
 }
@@ -71,7 +73,7 @@ impl Net {
         let mac = [0x02, b'f', b'a', b'r', b'f', b'k'];
         let (to_guest, to_host, receive_throttle, transmit_throttle) = Default::default();
         Self {
-            tap: None,
+            link: None,
             mac,
             has_offloads: false,
             to_guest,
@@ -88,60 +90,64 @@ impl Net {
         (self.receive_throttle, self.transmit_throttle) = (throttle, throttle);
     }
 
-    /// Returns the time until deferred frames may be sent, if there are any.
+    /// Returns the time until deferred frames may be sent, if there are any and the link takes frames.
     pub(crate) fn deferred(&self) -> Option<Duration> {
-        self.has_deferred.then(|| self.transmit_throttle.delay())
+        let is_blocked = self.link.as_ref().is_some_and(Link::is_full);
+        (self.has_deferred && !is_blocked).then(|| self.transmit_throttle.delay())
     }
 
-    /// Returns the time until the rate limit allows reading the tap again.
-    pub(crate) fn receive_delay(&self) -> Duration {
-        self.receive_throttle.delay()
+    /// Returns the time until received frames may be queued, unless only an event of the link or the guest can bring any.
+    pub(crate) fn receive_delay(&self) -> Option<Duration> {
+        let delay = self.receive_throttle.delay();
+        let has_frames = self.has_room() && self.link.as_ref().is_some_and(Link::has_unread_frames);
+        (has_frames || !delay.is_zero()).then_some(delay)
     }
 
-    /// Connects the card to a tap device.
-    pub(crate) fn plug(&mut self, tap: OwnedFd) {
+    /// Connects the card to a link, in place of any other.
+    pub(crate) fn plug(&mut self, descriptor: OwnedFd, framing: Framing) {
         self.to_guest.clear();
         self.to_host.clear();
-        self.tap = Some(Arc::new(tap));
+        self.link = Some(Link::new(descriptor, framing));
     }
 
     pub(crate) fn is_plugged(&self) -> bool {
-        self.tap.is_some()
+        self.link.is_some()
     }
 
-    /// Returns the tap descriptor to poll for reading. `None` if there is no tap or no room to queue another frame.
-    pub(crate) fn interest(&self) -> Option<Arc<OwnedFd>> {
-        self.tap.clone().filter(|_| self.has_room())
+    /// Returns the link's descriptor and the events to poll it for, if there are any.
+    pub(crate) fn interest(&self, is_receiving: bool) -> Option<(Arc<OwnedFd>, PollFlags)> {
+        let link = self.link.as_ref()?;
+        let mut events = PollFlags::empty();
+        events.set(PollFlags::IN, is_receiving && self.has_room() && self.receive_throttle.is_open());
+        events.set(PollFlags::OUT, link.is_full());
+        (!events.is_empty()).then(|| (link.descriptor(), events))
     }
 
     fn has_room(&self) -> bool {
         self.to_guest.len() < WAITING_MAX && self.to_guest.iter().map(Packet::len).sum::<usize>() < WAITING_BYTES_MAX
     }
 
-    /// Moves frames between the tap and the queues. Called by the control thread. Returns `false` if the tap device was
-    /// removed.
-    pub(crate) fn serve_tap(&mut self) -> bool {
-        let Some(tap) = self.tap.clone() else {
+    /// Moves frames between the link and the queues. Called by the control thread. Returns `false` if the link was removed.
+    pub(crate) fn serve_link(&mut self) -> bool {
+        let Some(mut link) = self.link.take() else {
             self.to_host.clear();
             return true;
         };
-        for frame in self.to_host.drain(..).filter(|frame| !is_blocked(frame)) {
+
+        self.to_host.retain(|frame| !is_blocked(frame));
+        let sent = link.send(self.to_host.make_contiguous());
+        for frame in self.to_host.drain(..sent) {
             self.flows.count(&frame, true);
-            // The frame is dropped if the tap is full or gone.
-            rustix::io::write(&tap, &frame).unwrap_or_default();
         }
-        let mut buffer = Vec::new();
+
         while self.has_room() && self.receive_throttle.is_open() {
-            buffer.resize(FRAME_MAX - HEADER, 0);
-            match rustix::io::read(&tap, &mut buffer[..]) {
-                Ok(len) if len > 0 => self.enqueue(&buffer[..len]),
-                Err(Errno::AGAIN | Errno::INTR) => break,
-                Ok(_) | Err(_) => {
-                    self.tap = None;
-                    return false;
-                }
+            match link.receive() {
+                Ok(Some(frame)) => self.enqueue(frame),
+                Ok(None) => break,
+                Err(link::Removed) => return false,
             }
         }
+        self.link = Some(link);
         true
     }
 
@@ -214,13 +220,13 @@ impl Net {
 }
 
 impl Transport<Net> {
-    /// Connects the card to a tap device, and tells the driver. Frames that it sent while the link was down are dropped.
-    pub(crate) fn plug(&mut self, tap: OwnedFd, ram: Option<&Ram>) {
+    /// Connects the card to a link, and tells the driver. Frames that it sent while the link was down are dropped.
+    pub(crate) fn plug(&mut self, descriptor: OwnedFd, framing: Framing, ram: Option<&Ram>) {
         for ram in std::iter::repeat_n(ram, usize::from(Net::QUEUES[usize::from(TRANSMIT)]) / WAITING_MAX).flatten() {
             self.device.to_host.clear();
             self.kick(TRANSMIT, ram);
         }
-        self.device.plug(tap);
+        self.device.plug(descriptor, framing);
         self.config_has_changed();
     }
 }
@@ -240,7 +246,7 @@ impl VirtioDevice for Net {
 
     fn config(&self) -> Vec<u8> {
         let mut config = self.mac.to_vec();
-        config.extend(u16::from(self.tap.is_some()).to_le_bytes());
+        config.extend(u16::from(self.is_plugged()).to_le_bytes());
         config
     }
 
@@ -303,7 +309,7 @@ mod tests {
 
     use super::super::testing::{Descriptor, Driver, RINGS, USED};
     use super::coalesce::testing::segment;
-    use super::{HEADER, Net, OFFLOADS, RECEIVE, TRANSMIT, WAITING_MAX};
+    use super::{Framing, HEADER, Net, OFFLOADS, PollFlags, RECEIVE, TRANSMIT, WAITING_MAX};
 
     /// Offers buffers of 2000 bytes that lie one after the other from 0x10000. Returns the used ring's index.
     fn offer(driver: &mut Driver<Net>, buffers: std::ops::Range<u16>) -> u16 {
@@ -362,7 +368,7 @@ mod tests {
         driver.describe(TRANSMIT.into(), 0, Descriptor { address: 0x10000, len: 100, flags: 0, next: 0 });
         (0..=WAITING_MAX).for_each(|_| driver.offer(TRANSMIT, 0));
         assert_eq!(driver.transport.device.deferred(), Some(std::time::Duration::ZERO));
-        driver.transport.device.serve_tap();
+        driver.transport.device.serve_link();
         driver.transport.kick(TRANSMIT, &driver.ram);
         assert_eq!((driver.transport.device.to_host.len(), driver.transport.device.deferred()), (1, None));
     }
@@ -374,21 +380,60 @@ mod tests {
         driver.describe(TRANSMIT.into(), 0, Descriptor { address: 0x10000, len: 100, flags: 0, next: 0 });
         // As on KVM, where a notification only wakes the control thread.
         driver.set_available(TRANSMIT, 1);
-        driver.transport.plug(tap, Some(&driver.ram));
+        driver.transport.plug(tap, Framing::Single, Some(&driver.ram));
         driver.transport.kick(TRANSMIT, &driver.ram);
         assert!(driver.transport.device.to_host.is_empty());
+    }
+
+    #[test]
+    fn frames_wait_without_polling_while_the_router_is_behind() {
+        let (router, link) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::NONBLOCK, None).unwrap();
+        let mut card = Net::new();
+        card.plug(link, Framing::Batched);
+        let mut queued = 0;
+        while card.to_host.is_empty() {
+            card.to_host.extend(vec![vec![7; 1514]; WAITING_MAX]);
+            queued += WAITING_MAX;
+            assert!(card.serve_link());
+        }
+        card.has_deferred = true;
+        assert_eq!((card.deferred(), card.interest(false).map(|(_, events)| events)), (None, Some(PollFlags::OUT)));
+
+        let mut received_bytes = 0;
+        while let Ok(len) = rustix::io::read(&router, &mut vec![0; 64 << 10]) {
+            received_bytes += len;
+            assert!(card.serve_link());
+        }
+        assert_eq!(received_bytes, queued * (2 + 1514));
+        assert!(card.deferred().is_some() && card.interest(false).is_none());
+    }
+
+    #[test]
+    fn rest_of_a_batch_is_queued_once_there_is_room() {
+        let (router, link) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::NONBLOCK, None).unwrap();
+        let mut card = Net::new();
+        card.plug(link, Framing::Batched);
+        let truncated = [9, 0, 1];
+        rustix::io::write(&router, &[&[1, 0, 7].repeat(WAITING_MAX + 1)[..], &truncated].concat()).unwrap();
+
+        assert!(card.serve_link());
+        assert_eq!((card.to_guest.len(), card.receive_delay()), (WAITING_MAX, None));
+        card.to_guest.clear();
+        assert_eq!(card.receive_delay(), Some(std::time::Duration::ZERO));
+        assert!(card.serve_link());
+        assert_eq!((card.to_guest.len(), card.receive_delay()), (1, None));
     }
 
     #[test]
     fn ipv6_and_vlan_frames_do_not_reach_the_host() {
         let (host, tap) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::NONBLOCK, None).unwrap();
         let mut card = Net::new();
-        card.plug(tap);
+        card.plug(tap, Framing::Single);
         for (kind, is_sent) in [(0x0800_u16, true), (0x0806, true), (0x86DD, false), (0x8100, false), (0x88A8, false)] {
             let mut frame = vec![0_u8; 60];
             frame[12..14].copy_from_slice(&kind.to_be_bytes());
             card.to_host.push_back(frame);
-            assert!(card.serve_tap());
+            assert!(card.serve_link());
             assert_eq!(rustix::io::read(&host, &mut [0_u8; 64]).is_ok(), is_sent, "type {kind:#x}");
         }
     }

@@ -3,65 +3,41 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `rules` | per-guest allow and deny lists |
 //! | `table` | the content of the table |
 //! | `guard` | a second table that cuts guests off while the first is missing |
 //! | `forwarding` | `net.ipv4.ip_forward`, and a table that keeps the host from becoming a router |
 //! | `firewall` | finds other firewalls that drop guests' traffic |
-//! | `names` | the DNS forwarder |
-//! | `resolved` | the names that guests have resolved |
-//! | `interception` | leads requests that get secrets to the node's proxy |
 //! | `netlink` | changes tables without `nft` |
 //! | `nft` | runs `nft` |
 
 pub mod firewall;
 mod forwarding;
 mod guard;
-mod interception;
-pub(crate) mod names;
 mod netlink;
 mod nft;
-mod resolved;
-mod rules;
 mod table;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::Ipv4Addr;
 use std::path::Path;
-use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
+use std::sync::Arc;
 
-pub use interception::{Interception, Secrets};
-pub use ipnet::Ipv4Net;
+use ipnet::Ipv4Net;
 use netlink::{Batch, Netlink};
 use parking_lot::Mutex;
-use resolved::Resolved;
-pub use rules::{Rules, RulesError, check_header, host_pattern, matches_host};
+pub(crate) use table::Ports;
 use table::Table;
 use thiserror::Error;
 
+use crate::policy::PolicySettings;
+use crate::rules::Lists;
+
 const INTERFACES: &str = "/proc/sys/net/ipv4/conf";
-/// Interval between checks that the node's table is loaded. Reloading the host's firewall removes the table, which cuts guests
-/// off until it is restored.
-const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum number of IP addresses per guest that are allowed because an allowed DNS name resolved to them.
-const LEARNED_MAX: usize = 1024;
 /// Maximum number of guests whose chains are removed in one batch, which must fit into the socket's buffer.
 const REMOVALS_MAX: usize = 256;
-
-/// The administrator's NAT settings.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NatSettings {
-    /// Private ranges that guests may reach.
-    pub opened: Vec<Ipv4Net>,
-    /// Additional ranges that guests may not reach.
-    pub closed: Vec<Ipv4Net>,
-    /// Upstream DNS servers. If empty, the host's are used.
-    pub name_servers: Vec<SocketAddr>,
-}
 
 /// An error setting up NAT for guests.
 #[derive(Debug, Error)]
@@ -82,31 +58,24 @@ impl NatError {
     #[must_use]
     pub fn remedy(&self) -> &'static str {
         match self {
-            Self::NoProgram(_) => "install nftables, or omit --guest-nat",
+            Self::NoProgram(_) => "install nftables, or use --guest-router instead",
             Self::RangeInUse(_) => "give each node of a host its own --guest-network",
             Self::Refused(_) | Self::Io { .. } => "run the node as root, on a kernel with nf_tables and NAT support",
         }
     }
 }
 
-/// Manages a node's nftables tables and DNS forwarder.
-pub struct Nat {
+/// Manages a node's nftables tables.
+pub(crate) struct Nat {
     table: Table,
     /// The nft commands that recreate the table `farfork_no_router` (see [`forwarding`]).
     no_router: Mutex<String>,
-    /// Serializes table updates from DNS responses, so that guests cannot starve forks or exhaust threads.
-    learning: tokio::sync::Mutex<()>,
+    /// Serializes table updates from DNS responses.
+    pub(crate) learning: tokio::sync::Mutex<()>,
     /// Held during every change to the main table. `None` once the node has stopped.
     guard: Mutex<Option<Guard>>,
     /// In-memory copy of the per-guest rules in the nftables table, keyed by guest address.
-    listed: Mutex<BTreeMap<Ipv4Addr, Listed>>,
-    resolved: Resolved,
-    /// The listener for guests' HTTP requests to their node, until it is taken.
-    http: Mutex<Option<TcpListener>>,
-    /// The listener for intercepted connections, until it is taken.
-    proxy: Mutex<Option<TcpListener>>,
-    secrets: OnceLock<Box<dyn Secrets>>,
-    intercepted: Mutex<BTreeMap<Ipv4Addr, Arc<Interception>>>,
+    listed: Mutex<BTreeMap<Ipv4Addr, Arc<Lists>>>,
 }
 
 /// The socket that owns the guard table, which is removed on drop. It also changes the main table.
@@ -123,7 +92,7 @@ impl Guard {
 
     /// Creates the main table with all guests' chains, and runs the nft commands `more`. The guard cuts guests off until the table
     /// is complete, so that none is briefly left without its allow and deny lists.
-    fn load(&mut self, table: &Table, listed: &BTreeMap<Ipv4Addr, Listed>, more: &str) -> Result<(), NatError> {
+    fn load(&mut self, table: &Table, listed: &BTreeMap<Ipv4Addr, Arc<Lists>>, more: &str) -> Result<(), NatError> {
         self.is_dormant = true;
         nft::apply(&(table.whole() + more))?;
         listed.iter().try_for_each(|(guest, listed)| self.commit(&table.chains(*guest, listed)))?;
@@ -133,16 +102,14 @@ impl Guard {
     }
 }
 
-#[derive(Clone)]
-struct Listed {
-    rules: Arc<Rules>,
-    /// IP addresses that the guest may reach because an allowed DNS name resolved to them.
-    learned: BTreeSet<Ipv4Addr>,
-}
-
 /// Returns the name of a guest's tap device on the host.
 pub(crate) fn tap_of(guest: Ipv4Addr) -> String {
     format!("ff{:08x}", u32::from(guest))
+}
+
+/// Returns whether the guest at this address still has its tap.
+pub(crate) fn has_tap(guest: Ipv4Addr) -> bool {
+    Path::new(INTERFACES).join(tap_of(guest)).exists()
 }
 
 /// Returns the first address of each guest network that has a table on this host.
@@ -171,13 +138,9 @@ pub fn remove_abandoned(range: Ipv4Net) -> Result<(), NatError> {
 }
 
 impl Nat {
-    /// Creates the tables and switches forwarding on. Must be called within a Tokio runtime.
-    pub(crate) fn start(guests: Ipv4Net, settings: NatSettings) -> Result<Arc<Self>, NatError> {
-        let (server, ports) = names::Server::bind().map_err(failed("listening for guests' DNS queries"))?;
-        let listen = || TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|http| Ok((http.local_addr()?.port(), http)));
-        let (http_port, http) = listen().map_err(failed("listening for guests' claims"))?;
-        let (proxy_port, proxy) = listen().map_err(failed("listening for guests' requests that get secrets"))?;
-        let table = Table { guests, settings, ports, http_port, proxy_port, stamp: random_stamp() };
+    /// Creates the tables and switches forwarding on.
+    pub(crate) fn start(guests: Ipv4Net, settings: PolicySettings, ports: Ports) -> Result<Self, NatError> {
+        let table = Table { guests, settings, ports, stamp: random_stamp()? };
         let guards = format!("{}_guard_", table.name());
         if nft::tables()?.iter().any(|name| name.starts_with(&guards)) {
             return Err(NatError::RangeInUse(guests));
@@ -189,52 +152,22 @@ impl Nat {
         let mut guard = Guard { netlink: netlink.map_err(failed("creating the guard table"))?, is_dormant: false };
         guard.load(&table, &BTreeMap::new(), "")?;
         let no_router = forwarding::enable().inspect_err(|_| remove(&table))?;
-        let nat = Arc::new(Self {
+        firewall::warn(guests);
+        Ok(Self {
             table,
             no_router: Mutex::new(no_router),
             learning: Default::default(),
             guard: Mutex::new(Some(guard)),
             listed: Mutex::default(),
-            resolved: Resolved::default(),
-            http: Mutex::new(Some(http)),
-            proxy: Mutex::new(Some(proxy)),
-            secrets: OnceLock::new(),
-            intercepted: Mutex::default(),
-        });
-        server.serve(&nat);
-        firewall::warn(guests);
-        let weak = Arc::downgrade(&nat);
-        std::thread::Builder::new().name("nat".to_owned()).spawn(move || watch(&weak)).map_err(failed("starting a thread"))?;
-        Ok(nat)
+        })
     }
 
-    /// Returns the listener that gets guests' connections to port 80 of their name server, on the first call.
-    pub fn take_http_listener(&self) -> Option<TcpListener> {
-        self.http.lock().take()
-    }
-
-    /// Returns the last name that a guest has resolved to an address.
-    #[must_use]
-    pub fn name_of(&self, guest: Ipv4Addr, address: Ipv4Addr) -> Option<String> {
-        self.resolved.name_of(guest, address)
-    }
-
-    /// Sets up a new guest, whose address may have belonged to another.
-    pub(crate) fn add(&self, guest: Ipv4Addr, rules: &Rules) -> Result<(), NatError> {
-        self.resolved.remove(guest);
-        self.set(guest, rules)
-    }
-
-    /// Applies these rules to the guest at this address, including its open connections.
-    pub(crate) fn set(&self, guest: Ipv4Addr, rules: &Rules) -> Result<(), NatError> {
-        match &rules.interception {
-            Some(interception) => self.intercepted.lock().insert(guest, Arc::clone(interception)),
-            None => self.intercepted.lock().remove(&guest),
-        };
-        if rules.denied.is_empty() && rules.allowed.is_empty() && !self.listed.lock().contains_key(&guest) {
+    /// Applies these lists to the guest at this address, including its open connections.
+    pub(crate) fn set(&self, guest: Ipv4Addr, lists: &Arc<Lists>) -> Result<(), NatError> {
+        if lists.rules.denied.is_empty() && lists.rules.allowed.is_empty() && !self.listed.lock().contains_key(&guest) {
             return Ok(());
         }
-        self.write(self.guard.lock().as_mut(), guest, Listed { rules: Arc::new(rules.clone()), learned: BTreeSet::new() })
+        self.write(self.guard.lock().as_mut(), guest, Arc::clone(lists))
     }
 
     /// Removes the tables and restores the host's forwarding setting. All guests must have exited.
@@ -253,26 +186,9 @@ impl Nat {
         remove(&self.table);
     }
 
-    fn rules_of(&self, guest: Ipv4Addr) -> Option<Arc<Rules>> {
-        self.listed.lock().get(&guest).map(|listed| Arc::clone(&listed.rules))
-    }
-
-    /// Lets a guest reach the addresses of a DNS name, if its rules allow the name.
-    fn learn(&self, guest: Ipv4Addr, name: &str, addresses: &[Ipv4Addr]) -> Result<(), NatError> {
-        let mut guard = self.guard.lock();
-        let listed = self.listed.lock().get(&guest).filter(|listed| listed.rules.allows_name(name)).cloned();
-        let has_new_address = |listed: &Listed| addresses.iter().any(|address| !listed.learned.contains(address));
-        let Some(mut listed) = listed.filter(has_new_address) else { return Ok(()) };
-        if listed.learned.len() >= LEARNED_MAX {
-            listed.learned.clear();
-        }
-        listed.learned.extend(addresses.iter().take(LEARNED_MAX));
-        self.write(guard.as_mut(), guest, listed)
-    }
-
     /// Writes a guest's nftables chains, first restoring the table if it is missing. The caller must hold the lock on
     /// `self.guard`, and pass the locked value as `guard`.
-    fn write(&self, guard: Option<&mut Guard>, guest: Ipv4Addr, listed: Listed) -> Result<(), NatError> {
+    fn write(&self, guard: Option<&mut Guard>, guest: Ipv4Addr, listed: Arc<Lists>) -> Result<(), NatError> {
         let guard = guard.ok_or_else(|| failed("changing the firewall rules")(io::Error::other("the node is stopping")))?;
         if let Err(error) = guard.commit(&self.table.chains(guest, &listed)) {
             let mut all = self.listed.lock().clone();
@@ -286,18 +202,11 @@ impl Nat {
     }
 
     /// Removes the chains of guests that are gone, and restores the table if something has removed it.
-    fn check(&self) -> Result<(), NatError> {
+    pub(crate) fn check(&self) -> Result<(), NatError> {
         let mut guard = self.guard.lock();
         let Some(guard) = guard.as_mut() else { return Ok(()) };
         let mut listed = self.listed.lock().clone();
-        let is_gone = |guest: &Ipv4Addr| !Path::new(INTERFACES).join(tap_of(*guest)).exists();
-        self.resolved.guests().into_iter().filter(is_gone).for_each(|guest| self.resolved.remove(guest));
-        let intercepted: Vec<Ipv4Addr> = self.intercepted.lock().keys().copied().collect();
-        for guest in intercepted.into_iter().filter(is_gone) {
-            // Check again under the lock, since a new guest may just have got the address.
-            self.intercepted.lock().extract_if(guest..=guest, |guest, _| is_gone(guest)).for_each(drop);
-        }
-        let gone: Vec<Ipv4Addr> = listed.extract_if(.., |guest, _| is_gone(guest)).map(|(guest, _)| guest).collect();
+        let gone: Vec<Ipv4Addr> = listed.extract_if(.., |guest, _| !has_tap(*guest)).map(|(guest, _)| guest).collect();
         let is_new = self.restore_if_missing(guard, &listed)?;
         for some in gone.chunks(REMOVALS_MAX) {
             if !is_new {
@@ -315,23 +224,13 @@ impl Nat {
     }
 
     /// Restores the table with these guests' chains, if something has removed it. Returns whether it has.
-    fn restore_if_missing(&self, guard: &mut Guard, listed: &BTreeMap<Ipv4Addr, Listed>) -> Result<bool, NatError> {
+    fn restore_if_missing(&self, guard: &mut Guard, listed: &BTreeMap<Ipv4Addr, Arc<Lists>>) -> Result<bool, NatError> {
         if !guard.is_dormant && self.table.is_loaded() {
             return Ok(false);
         }
         tracing::warn!("the firewall rules for guests were removed; restoring them");
         let no_router = self.no_router.lock().clone();
         guard.load(&self.table, listed, &no_router).map(|()| true)
-    }
-}
-
-fn watch(nat: &Weak<Nat>) {
-    loop {
-        std::thread::sleep(CHECK_INTERVAL);
-        let Some(nat) = nat.upgrade() else { return };
-        if let Err(error) = nat.check() {
-            tracing::error!(%error, remedy = error.remedy(), "updating the firewall rules for guests failed");
-        }
     }
 }
 
@@ -343,10 +242,13 @@ fn remove(table: &Table) {
 
 /// Generates the random stamp that marks filtered packets in their priority field. Its high bit is set, to distinguish it from
 /// priorities that the kernel derives from packet headers.
-fn random_stamp() -> u32 {
-    u32::from_ne_bytes(crate::random::bytes()) | 0x8000_0000
+fn random_stamp() -> Result<u32, NatError> {
+    let mut bytes = [0; 4];
+    let filled = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
+    filled.map_err(|error| failed("getrandom")(error.into()))?;
+    Ok(u32::from_ne_bytes(bytes) | 0x8000_0000)
 }
 
-fn failed(step: &'static str) -> impl FnOnce(io::Error) -> NatError {
+pub(crate) fn failed(step: &'static str) -> impl FnOnce(io::Error) -> NatError {
     move |source| NatError::Io { step, source }
 }

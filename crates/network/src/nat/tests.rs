@@ -12,7 +12,9 @@ use api::wire::Egress;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::runtime::Runtime;
 
-use super::{Nat, NatError, NatSettings, Rules};
+use super::{Nat, NatError};
+use crate::rules::Lists;
+use crate::{Gateway, GuestId, PolicySettings, Rules};
 
 const GUESTS: &str = "10.90.0.0/24";
 const GATEWAY: &str = "10.90.0.1";
@@ -92,6 +94,17 @@ impl Namespace {
     }
 }
 
+/// A node's gateway, which dereferences to its tables.
+struct Started(Arc<Gateway>);
+
+impl std::ops::Deref for Started {
+    type Target = Nat;
+
+    fn deref(&self) -> &Nat {
+        self.0.nat.as_ref().unwrap()
+    }
+}
+
 struct Lab {
     host: Namespace,
     guest: Namespace,
@@ -115,22 +128,25 @@ impl Lab {
         Some(Self { host, guest, world, runtime })
     }
 
-    fn start(&self, guests: &str) -> Result<Arc<Nat>, NatError> {
-        let settings = NatSettings {
+    fn start(&self, guests: &str) -> Result<Started, NatError> {
+        let settings = PolicySettings {
             opened: vec![format!("{OPENED}/32").parse().unwrap()],
-            closed: Vec::new(),
             name_servers: vec!["127.0.0.1:5353".parse().unwrap()],
+            ..PolicySettings::default()
         };
         self.host.run(|| {
             let _runtime = self.runtime.enter();
-            Nat::start(guests.parse().unwrap(), settings)
+            let gateway = crate::listeners::start_nat(guests.parse().unwrap(), settings)?;
+            gateway.add(GuestId::Tap(GUEST.parse().unwrap()), &Rules::default())?;
+            Ok(Started(gateway))
         })
     }
 
-    fn set(&self, nat: &Nat, allow: &[&str], deny: &[&str]) {
+    fn set(&self, nat: &Started, allow: &[&str], deny: &[&str]) -> Rules {
         let list = |list: &[&str]| list.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
         let rules = Rules::of(&Egress { allow: list(allow), deny: list(deny), ..Default::default() }).unwrap();
-        self.host.run(|| nat.set(GUEST.parse().unwrap(), &rules)).unwrap();
+        self.host.run(|| nat.0.set(GuestId::Tap(GUEST.parse().unwrap()), &rules)).unwrap();
+        rules
     }
 
     /// Opens a TCP connection from the guest to the simulated internet, and returns the guest's end and the server's end.
@@ -217,7 +233,11 @@ fn lists_match_exactly_their_ranges() {
     }
     // The most addresses that a guest can have learned.
     let others = |first: u32, count: u32| (0..count).map(move |index| std::net::Ipv4Addr::from(first + 2 * index));
-    let learn = |addresses: Vec<_>| lab.host.run(|| nat.learn(GUEST.parse().unwrap(), "a.test", &addresses)).unwrap();
+    let mut lists = Lists::new(&lab.set(&nat, &["a.test"], &["0.0.0.0/0"]));
+    let mut learn = |addresses: Vec<_>| {
+        lists = lists.with_learned("a.test", &addresses).unwrap();
+        lab.host.run(|| nat.set(GUEST.parse().unwrap(), &Arc::new(lists.clone()))).unwrap();
+    };
     learn(others(0x0100_0000, 1023).collect());
     learn([PUBLIC.parse().unwrap()].into_iter().chain(others(0x0200_0000, 4000)).collect());
     assert_eq!(reached(), [true, false]);
@@ -380,5 +400,20 @@ fn the_printed_commands_open_an_iptables_firewall() {
         }
         let setup = format!("{program} -P FORWARD DROP; {program} -P INPUT DROP; {program} -A INPUT -i lo -j ACCEPT");
         assert_firewall_is_opened(&setup, program);
+    }
+}
+
+#[test]
+fn every_address_of_the_host_is_its_own() {
+    let Some(lab) = Lab::new() else { return };
+    lab.host.sh("echo 1 >/proc/sys/net/ipv4/ip_nonlocal_bind; ip address add 192.0.2.77/24 dev up0");
+    lab.host.sh("ip route add local 198.51.100.0/24 dev lo; ip route add unreachable 203.0.113.9");
+
+    let is_own = |address: &str| lab.host.run(|| crate::host::is_own(address.parse().unwrap()));
+    for own in [UPLINK, "192.0.2.77", "192.0.2.255", "198.51.100.7", "127.0.0.9", "0.0.0.0", "224.0.0.1", "255.255.255.255"] {
+        assert!(is_own(own), "{own}");
+    }
+    for other in ["192.0.2.2", PUBLIC, "203.0.113.9"] {
+        assert!(!is_own(other), "{other}");
     }
 }

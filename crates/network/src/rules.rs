@@ -1,17 +1,19 @@
 //! Per-guest allow and deny lists for outbound traffic.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use api::wire::{Egress, HeaderRules};
 use ipnet::{IpNet, Ipv4Net};
 use thiserror::Error;
-
-use super::Interception;
+use types::Tenant;
 
 /// Maximum number of entries in a list.
 const ENTRIES_MAX: usize = 256;
 const ENTRY_BYTES_MAX: usize = 255;
+/// Maximum number of IP addresses per guest that are allowed because an allowed DNS name resolved to them.
+const LEARNED_MAX: usize = 1024;
 const HEADERS_BYTES_MAX: usize = 16 << 10;
 /// Headers that route or frame a request.
 const RESERVED_HEADERS: [&str; 7] = ["host", "connection", "content-length", "transfer-encoding", "upgrade", "te", "trailer"];
@@ -19,13 +21,24 @@ const RESERVED_HEADERS: [&str; 7] = ["host", "connection", "content-length", "tr
 /// A parsed [`Egress`]. The default allows the whole internet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
-    pub(super) allowed: Vec<Ipv4Net>,
-    pub(super) denied: Vec<Ipv4Net>,
+    pub(crate) allowed: Vec<Ipv4Net>,
+    pub(crate) denied: Vec<Ipv4Net>,
     /// Allowed DNS names, in lower case and without a trailing dot.
     names: Vec<String>,
     /// The guest's own headers, until they move to `interception`.
-    pub(super) headers: HeaderRules,
-    pub(super) interception: Option<Arc<Interception>>,
+    pub(crate) headers: HeaderRules,
+    pub(crate) interception: Option<Arc<Interception>>,
+}
+
+/// The owner of a guest whose requests are intercepted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Interception {
+    /// The tenant whose secrets apply.
+    pub tenant: Tenant,
+    /// The certificate of its CA.
+    pub certificate: String,
+    /// The guest's own headers.
+    pub headers: HeaderRules,
 }
 
 /// An invalid allow or deny list.
@@ -91,28 +104,78 @@ impl Rules {
         Ok(Self { allowed: Ipv4Net::aggregate(&rules.allowed), denied: Ipv4Net::aggregate(&rules.denied), ..rules })
     }
 
+    /// Returns the rules that allow nothing.
+    #[must_use]
+    pub fn deny_all() -> Self {
+        Self { denied: vec![Ipv4Net::default()], ..Self::default() }
+    }
+
     /// Whether the allow list matches this DNS name, so that the guest may reach the addresses that it resolves to.
-    pub(super) fn allows_name(&self, name: &str) -> bool {
+    pub(crate) fn allows_name(&self, name: &str) -> bool {
         let name = name.to_ascii_lowercase();
         self.names.iter().any(|allowed| matches_host(allowed, &name))
     }
 
-    /// Whether the guest may connect to an address of this name.
-    pub(super) fn allows(&self, name: &str, address: Ipv4Addr) -> bool {
-        let is_in = |ranges: &[Ipv4Net]| ranges.iter().any(|range| range.contains(&address));
-        self.allows_name(name) || is_in(&self.allowed) || !is_in(&self.denied)
+    /// Whether the lists allow a name, whichever addresses it has.
+    pub(crate) fn allows_any_address_of(&self, name: &str) -> bool {
+        self.denied.is_empty() || has_all(&self.allowed) || self.allows_name(name)
     }
 
-    pub(crate) fn interception(&self) -> Option<&Interception> {
+    /// Returns the owner of the guest, if its requests are intercepted.
+    #[must_use]
+    pub fn interception(&self) -> Option<&Interception> {
         self.interception.as_deref()
     }
 
     /// Whether the guest may resolve this name. DNS queries can leak data, so a guest whose deny list covers all addresses may
     /// resolve only the names on its allow list.
-    pub(super) fn may_look_up(&self, name: &str) -> bool {
-        let has_all = |ranges: &[Ipv4Net]| ranges.iter().any(|range| range.prefix_len() == 0);
+    pub(crate) fn may_look_up(&self, name: &str) -> bool {
         !has_all(&self.denied) || has_all(&self.allowed) || self.allows_name(name)
     }
+}
+
+/// A guest's rules, with the addresses that it may reach because an allowed DNS name resolved to them.
+#[derive(Clone)]
+pub(crate) struct Lists {
+    pub(crate) rules: Arc<Rules>,
+    pub(crate) learned: BTreeSet<Ipv4Addr>,
+}
+
+impl Lists {
+    pub(crate) fn new(rules: &Rules) -> Self {
+        Self { rules: Arc::new(rules.clone()), learned: BTreeSet::new() }
+    }
+
+    pub(crate) fn allows(&self, address: Ipv4Addr) -> bool {
+        self.learned.contains(&address) || is_in(&self.rules.allowed, address) || !is_in(&self.rules.denied, address)
+    }
+
+    /// Returns the DNS servers that the guest may query directly. An entry that allows everything names no particular server.
+    pub(crate) fn name_servers(&self) -> Vec<Ipv4Net> {
+        self.rules.allowed.iter().copied().filter(|range| range.prefix_len() > 0).collect()
+    }
+
+    /// Returns the lists with the addresses of a name, unless the rules do not allow the name or it adds nothing.
+    pub(crate) fn with_learned(&self, name: &str, addresses: &[Ipv4Addr]) -> Option<Self> {
+        if !self.rules.allows_name(name) || addresses.iter().all(|address| self.learned.contains(address)) {
+            return None;
+        }
+
+        let mut lists = self.clone();
+        if lists.learned.len() >= LEARNED_MAX {
+            lists.learned.clear();
+        }
+        lists.learned.extend(addresses.iter().take(LEARNED_MAX));
+        Some(lists)
+    }
+}
+
+pub(crate) fn is_in(ranges: &[Ipv4Net], address: Ipv4Addr) -> bool {
+    ranges.iter().any(|range| range.contains(&address))
+}
+
+fn has_all(ranges: &[Ipv4Net]) -> bool {
+    ranges.iter().any(|range| range.prefix_len() == 0)
 }
 
 /// Returns whether a host name in lower case matches a result of [`host_pattern`].

@@ -1,4 +1,4 @@
-//! The guest network: a range of IPv4 addresses in which each machine has its own four-address subnet.
+//! The range of IPv4 addresses for taps, in which each machine has its own four-address subnet.
 //!
 //! ```text
 //! 10.90.0.4/30   10.90.0.4  the network
@@ -11,26 +11,25 @@ use std::fmt;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
-use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 /// Number of addresses in a machine's subnet.
 const ADDRESSES: u32 = 4;
 /// The prefix length of a machine's subnet.
-pub const PREFIX: u8 = 30;
+pub const TAP_PREFIX: u8 = 30;
 
 /// The addresses at both ends of the link between the host and a machine.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Link {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Subnet {
     /// The host's address, which is the guest's gateway.
-    pub host: Ipv4Addr,
+    pub(crate) host: Ipv4Addr,
     /// The guest's address.
-    pub guest: Ipv4Addr,
+    pub(crate) guest: Ipv4Addr,
 }
 
 /// The address range from which a node assigns guest addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct GuestNetwork {
+pub struct GuestRange {
     first: u32,
     prefix: u8,
 }
@@ -38,16 +37,16 @@ pub struct GuestNetwork {
 /// An error parsing the address range of a guest network.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[expect(missing_docs, reason = "the error messages describe the variants and fields")]
-pub enum GuestNetworkError {
+pub enum GuestRangeError {
     #[error("invalid IPv4 address range {0:?}")]
     Malformed(String),
-    #[error("invalid prefix length {0}: must be 8 to {PREFIX}")]
+    #[error("invalid prefix length {0}: must be 8 to {TAP_PREFIX}")]
     Prefix(u8),
     #[error("{given} is not the network address of its range, which starts at {first}")]
     NotFirst { given: Ipv4Addr, first: Ipv4Addr },
 }
 
-impl GuestNetworkError {
+impl GuestRangeError {
     /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
@@ -55,7 +54,7 @@ impl GuestNetworkError {
     }
 }
 
-impl GuestNetwork {
+impl GuestRange {
     /// Returns the whole address range.
     #[must_use]
     pub fn range(self) -> ipnet::Ipv4Net {
@@ -63,39 +62,37 @@ impl GuestNetwork {
     }
 
     /// Returns the number of machine subnets in the range.
-    #[must_use]
-    pub fn subnet_count(self) -> u32 {
+    pub(crate) fn subnet_count(self) -> u32 {
         (1 << (32 - self.prefix)) / ADDRESSES
     }
 
     /// Returns the addresses of the subnet with this zero-based index.
-    #[must_use]
-    pub fn link(self, index: u32) -> Link {
+    pub(crate) fn subnet(self, index: u32) -> Subnet {
         let network = self.first + index % self.subnet_count() * ADDRESSES;
-        Link { host: Ipv4Addr::from(network + 1), guest: Ipv4Addr::from(network + 2) }
+        Subnet { host: Ipv4Addr::from(network + 1), guest: Ipv4Addr::from(network + 2) }
     }
 }
 
-impl FromStr for GuestNetwork {
-    type Err = GuestNetworkError;
+impl FromStr for GuestRange {
+    type Err = GuestRangeError;
 
-    fn from_str(text: &str) -> Result<Self, GuestNetworkError> {
-        let malformed = || GuestNetworkError::Malformed(text.chars().take(64).collect());
+    fn from_str(text: &str) -> Result<Self, GuestRangeError> {
+        let malformed = || GuestRangeError::Malformed(text.chars().take(64).collect());
         let (address, prefix) = text.split_once('/').ok_or_else(malformed)?;
         let given: Ipv4Addr = address.parse().map_err(|_| malformed())?;
         let prefix: u8 = prefix.parse().map_err(|_| malformed())?;
-        if !(8..=PREFIX).contains(&prefix) {
-            return Err(GuestNetworkError::Prefix(prefix));
+        if !(8..=TAP_PREFIX).contains(&prefix) {
+            return Err(GuestRangeError::Prefix(prefix));
         }
         let first = u32::from(given) & (u32::MAX << (32 - prefix));
         if first != u32::from(given) {
-            return Err(GuestNetworkError::NotFirst { given, first: Ipv4Addr::from(first) });
+            return Err(GuestRangeError::NotFirst { given, first: Ipv4Addr::from(first) });
         }
         Ok(Self { first, prefix })
     }
 }
 
-impl fmt::Display for GuestNetwork {
+impl fmt::Display for GuestRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", Ipv4Addr::from(self.first), self.prefix)
     }
@@ -107,17 +104,17 @@ mod tests {
 
     #[test]
     fn machine_subnets_do_not_overlap() {
-        let network: GuestNetwork = "10.90.0.0/24".parse().unwrap();
+        let network: GuestRange = "10.90.0.0/24".parse().unwrap();
         assert_eq!((network.subnet_count(), network.to_string().as_str()), (64, "10.90.0.0/24"));
         let mut seen = std::collections::BTreeSet::new();
         for index in 0..network.subnet_count() {
-            let Link { host, guest } = network.link(index);
+            let Subnet { host, guest } = network.subnet(index);
             assert!(seen.insert(u32::from(host) / ADDRESSES));
             assert_eq!((u32::from(host) % ADDRESSES, u32::from(guest) % ADDRESSES), (1, 2));
             assert_eq!(guest.octets()[..3], [10, 90, 0]);
         }
-        assert_eq!(network.link(64), network.link(0));
-        assert_eq!("255.255.255.252/30".parse::<GuestNetwork>().unwrap().subnet_count(), 1);
+        assert_eq!(network.subnet(64), network.subnet(0));
+        assert_eq!("255.255.255.252/30".parse::<GuestRange>().unwrap().subnet_count(), 1);
     }
 
     #[test]
@@ -125,12 +122,12 @@ mod tests {
         for text in
             ["", "10.90.0.0", "10.90.0.0/", "/16", "10.90.0/16", "::/16", "10.90.0.0/16/1", "10.90.0.0/x", "10.0.0.0/300"]
         {
-            assert!(matches!(text.parse::<GuestNetwork>(), Err(GuestNetworkError::Malformed(_))), "{text}");
+            assert!(matches!(text.parse::<GuestRange>(), Err(GuestRangeError::Malformed(_))), "{text}");
         }
         for prefix in [0, 7, 31, 32, 33] {
-            assert_eq!(format!("10.0.0.0/{prefix}").parse::<GuestNetwork>(), Err(GuestNetworkError::Prefix(prefix)));
+            assert_eq!(format!("10.0.0.0/{prefix}").parse::<GuestRange>(), Err(GuestRangeError::Prefix(prefix)));
         }
-        let not_first = "10.90.0.4/16".parse::<GuestNetwork>().unwrap_err();
+        let not_first = "10.90.0.4/16".parse::<GuestRange>().unwrap_err();
         assert!(not_first.to_string().contains("10.90.0.0"), "{not_first}");
     }
 }

@@ -7,38 +7,28 @@ use agent::sandbox::NAME_SERVER;
 use ipnet::Ipv4Net;
 
 use super::guard::PRIORITY;
-use super::names::Ports;
 use super::netlink::{Batch, Verdict};
-use super::{Listed, NatSettings, nft, tap_of};
+use super::{nft, tap_of};
+use crate::policy::{CLAIMS_PORT, CLOSED, HostService, LOOPBACK_ALIAS, PROXIED, PolicySettings};
+use crate::rules::Lists;
 
-/// Ranges blocked by default: private networks, multicast, and cloud metadata services (168.63.129.16 is Azure's).
-pub(super) const CLOSED: [Ipv4Net; 11] = [
-    range([0, 0, 0, 0], 8),
-    range([10, 0, 0, 0], 8),
-    range([100, 64, 0, 0], 10),
-    range([127, 0, 0, 0], 8),
-    range([168, 63, 129, 16], 32),
-    range([169, 254, 0, 0], 16),
-    range([172, 16, 0, 0], 12),
-    range([192, 0, 0, 0], 24),
-    range([192, 168, 0, 0], 16),
-    range([198, 18, 0, 0], 15),
-    range([224, 0, 0, 0], 3),
-];
-/// The addresses that stand for hosts whose requests get secrets.
-pub(super) const PROXIED: Ipv4Net = range([169, 254, 64, 0], 18);
 /// nftables rule that clamps the TCP maximum segment size to the route's MTU. Guests have an MTU of 1500, and path MTU
 /// discovery often fails.
 const CLAMP_MSS: &str = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu";
 
+/// The local ports to which the table redirects guests' traffic for the node's services.
+#[derive(Clone, Copy)]
+pub(crate) struct Ports {
+    pub(crate) dns_udp: u16,
+    pub(crate) dns_tcp: u16,
+    pub(crate) claims: u16,
+    pub(crate) secret_proxy: u16,
+}
+
 pub(super) struct Table {
     pub(super) guests: Ipv4Net,
-    pub(super) settings: NatSettings,
+    pub(super) settings: PolicySettings,
     pub(super) ports: Ports,
-    /// The local port that serves guests' claims.
-    pub(super) http_port: u16,
-    /// The local port of the proxy that adds secrets.
-    pub(super) proxy_port: u16,
     /// The value with which this table marks the packets it has filtered, for the guard to check. It is random, so that the
     /// guard does not accept a table saved in an earlier run.
     pub(super) stamp: u32,
@@ -67,8 +57,17 @@ impl Table {
     /// ruleset, so no reload can come between the two. Rules name the taps as well as addresses, because bridged traffic passes
     /// these hooks too if `br_netfilter` is loaded.
     pub(super) fn whole(&self) -> String {
-        let (removal, name, guests, Ports { udp, tcp }) = (self.removal(), self.name(), self.guests, self.ports);
-        let (http, proxy, private) = (self.http_port, self.proxy_port, rule(&CLOSED, "goto refuse"));
+        let removal = self.removal();
+        let name = self.name();
+        let guests = self.guests;
+        let Ports { dns_udp: udp, dns_tcp: tcp, claims: http, secret_proxy: proxy } = self.ports;
+
+        let opened_on_host: String = self.settings.opened_on_host.iter().map(host_rule).collect();
+        let loopback = match self.settings.opens_loopback() {
+            true => format!("iifname \"ff*\" ip saddr {guests} ip daddr {LOOPBACK_ALIAS} dnat to 127.0.0.1"),
+            false => String::new(),
+        };
+        let private = rule(&CLOSED, "goto refuse");
         let closed = rule(&self.settings.closed, "goto refuse");
         let opened = rule(&self.settings.opened, "goto listed");
         let opened_servers = rule(&self.settings.opened, "accept");
@@ -104,7 +103,8 @@ impl Table {
         ct direction reply accept
         udp dport {udp} accept
         tcp dport {{ {tcp}, {http}, {proxy} }} accept
-        icmp type echo-request accept
+        {opened_on_host}
+        ip daddr != 127.0.0.0/8 icmp type echo-request accept
         goto refuse
     }}
     chain to_forwarder {{
@@ -144,7 +144,8 @@ impl Table {
     chain names {{
         type nat hook prerouting priority dstnat;
         iifname "ff*" ip saddr {guests} meta l4proto {{ udp, tcp }} th dport 53 goto dns
-        iifname "ff*" ip saddr {guests} ip daddr {NAME_SERVER} tcp dport 80 redirect to :{http}
+        iifname "ff*" ip saddr {guests} ip daddr {NAME_SERVER} tcp dport {CLAIMS_PORT} redirect to :{http}
+        {loopback}
         iifname "ff*" ip saddr {guests} ip daddr {PROXIED} ip protocol tcp redirect to :{proxy}
     }}
     chain translate {{
@@ -163,11 +164,9 @@ impl Table {
     }
 
     /// Returns the batch that creates or replaces a guest's chains: its filter, and the name servers that it may query directly.
-    pub(super) fn chains(&self, guest: Ipv4Addr, listed: &Listed) -> Batch {
+    pub(super) fn chains(&self, guest: Ipv4Addr, listed: &Lists) -> Batch {
         let learned = listed.learned.iter().map(|address| Ipv4Net::from(*address));
         let allowed: Vec<Ipv4Net> = listed.rules.allowed.iter().copied().chain(learned).collect();
-        // Ignore allow-all entries here: they do not name a particular DNS server.
-        let servers: Vec<Ipv4Net> = listed.rules.allowed.iter().copied().filter(|range| range.prefix_len() > 0).collect();
         let (mut batch, chains) = (Batch::new(&self.name()), chains_of(guest));
         for (map, chain) in &chains {
             batch.reset_chain(chain);
@@ -176,7 +175,7 @@ impl Table {
         let [(_, filter), (_, dns)] = &chains;
         batch.add_rule_for(filter, &allowed, Verdict::Accept);
         batch.add_rule_for(filter, &listed.rules.denied, Verdict::Goto("refuse"));
-        batch.add_rule_for(dns, &servers, Verdict::Accept);
+        batch.add_rule_for(dns, &listed.name_servers(), Verdict::Accept);
         batch
     }
 
@@ -204,6 +203,8 @@ fn rule(ranges: &[Ipv4Net], verdict: &str) -> String {
     if ranges.is_empty() { String::new() } else { format!("ip daddr {{ {} }} {verdict}", ranges.join(", ")) }
 }
 
-const fn range(address: [u8; 4], prefix: u8) -> Ipv4Net {
-    Ipv4Net::new_assert(Ipv4Addr::from_octets(address), prefix)
+/// Returns the rule that leaves one of the host's services to a guest's lists.
+fn host_rule(service: &HostService) -> String {
+    let port = service.port.map(|port| format!("meta l4proto {{ tcp, udp }} th dport {port}")).unwrap_or_default();
+    format!("ip daddr {} {port} goto listed\n", service.address)
 }

@@ -1,0 +1,263 @@
+//! Finds the members of private networks, and the operations that have reserved them, on all nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::ErrorCode;
+use api::wire::{Lifecycle, NetworkJoin, NetworkMember};
+use control::State;
+use membership::labels::NETWORK;
+use membership::peers::{Call, Message};
+use membership::placing::name_of;
+use membership::{LocalNode, OperationError};
+use node::settings::Record;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use storage::paused::record_of;
+use storage::saved::SavedMachine;
+use types::{MachineId, NodeId, Tenant};
+use uuid::Uuid;
+
+/// Timeout for a node to respond to a survey.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Asks a node for the uses of some networks.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct NetworkRequest {
+    /// `None` for all tenants.
+    pub(super) tenant: Option<Tenant>,
+    /// `None` for all networks.
+    pub(super) networks: Option<BTreeSet<String>>,
+}
+
+impl Message for NetworkRequest {
+    const PATH: &'static str = "/v1/between/networks";
+    type Response = NetworkUses;
+}
+
+impl NetworkRequest {
+    pub(super) fn of(tenant: &Tenant, joins: &[NetworkJoin]) -> Self {
+        Self { tenant: Some(tenant.clone()), networks: Some(joins.iter().map(|join| join.name.clone()).collect()) }
+    }
+
+    /// Returns one of the requested networks that a machine is on.
+    pub(super) fn shared_with<'a>(&self, member: &'a Member) -> Option<&'a str> {
+        member.networks.iter().map(|join| join.name.as_str()).find(|name| self.includes(&member.tenant, name))
+    }
+
+    fn includes(&self, tenant: &Tenant, network: &str) -> bool {
+        self.tenant.as_ref().is_none_or(|own| own == tenant) && self.networks.as_ref().is_none_or(|own| own.contains(network))
+    }
+
+    fn overlaps(&self, other: &Self) -> bool {
+        other.tenant.iter().any(|tenant| other.networks.iter().flatten().any(|network| self.includes(tenant, network)))
+    }
+}
+
+/// The uses of the requested networks on one node.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct NetworkUses {
+    pub(super) members: Vec<Member>,
+    reserved_for: BTreeSet<Purpose>,
+}
+
+impl NetworkUses {
+    pub(super) fn running_members(&self, except: Option<MachineId>) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(move |member| member.is_running && Some(member.machine) != except)
+    }
+
+    /// Whether each of the requested networks has a member here, other than `except`, that is not about to leave.
+    pub(super) fn holds(&self, request: &NetworkRequest, except: Option<MachineId>) -> bool {
+        let staying: Vec<&Member> = self.running_members(except).filter(|member| member.is_staying).collect();
+        let has_member =
+            |network: &String| staying.iter().flat_map(|member| &member.networks).any(|join| join.name == *network);
+        request.networks.iter().flatten().all(has_member) && !self.reserved_for.contains(&Purpose::Removal)
+    }
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Member {
+    pub(super) machine: MachineId,
+    tenant: Tenant,
+    name: Option<String>,
+    networks: Vec<NetworkJoin>,
+    pub(super) address: Ipv4Addr,
+    pub(super) is_running: bool,
+    /// Whether the machine is running, and is not being paused, moved or replaced.
+    is_staying: bool,
+}
+
+impl Member {
+    /// Returns a machine that is not running, if it is a member of any network.
+    fn of(record: Record) -> Option<Self> {
+        Some(Self {
+            machine: record.id,
+            address: record.private_address?,
+            tenant: record.tenant,
+            name: record.name.as_ref().map(ToString::to_string),
+            networks: record.terms.networks,
+            is_running: false,
+            is_staying: false,
+        })
+    }
+}
+
+/// The reason for a reservation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Purpose {
+    Start,
+    Removal,
+}
+
+struct Reserved {
+    networks: NetworkRequest,
+    purpose: Purpose,
+    addresses: Vec<Ipv4Addr>,
+}
+
+type Reservations = Arc<Mutex<BTreeMap<Uuid, Reserved>>>;
+
+/// Shows other operations that this one uses some networks, until it is dropped.
+pub(crate) struct Reservation {
+    id: Uuid,
+    all: Reservations,
+}
+
+impl Reservation {
+    /// Reserves the addresses that `choose` returns. It is given those of the other reservations.
+    pub(super) fn choose_addresses(
+        &self,
+        choose: impl FnOnce(&BTreeSet<Ipv4Addr>) -> Result<Vec<Ipv4Addr>, OperationError>,
+    ) -> Result<Vec<Ipv4Addr>, OperationError> {
+        let mut all = self.all.lock();
+        let addresses = choose(&all.values().flat_map(|other| &other.addresses).copied().collect())?;
+        all.get_mut(&self.id).expect("a reservation stays until it is dropped").addresses.clone_from(&addresses);
+        Ok(addresses)
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.all.lock().remove(&self.id);
+    }
+}
+
+/// The responses of all nodes that can have members, including this one.
+pub(super) struct Survey {
+    uses: BTreeMap<NodeId, NetworkUses>,
+    pub(super) silent: Vec<NodeId>,
+}
+
+impl Survey {
+    pub(super) fn running_members(&self, except: Option<MachineId>) -> impl Iterator<Item = (NodeId, &Member)> {
+        self.uses.iter().flat_map(move |(node, uses)| uses.running_members(except).map(|member| (*node, member)))
+    }
+
+    /// Returns the nodes that have a reservation for this purpose.
+    pub(super) fn nodes_with(&self, purpose: Purpose) -> impl Iterator<Item = NodeId> {
+        self.uses.iter().filter(move |(_, uses)| uses.reserved_for.contains(&purpose)).map(|(node, _)| *node)
+    }
+
+    /// Returns the members of each network, oldest first. A machine that is being moved, paused or resumed appears once.
+    pub(super) fn members_by_network(&self, paused: Vec<Member>) -> BTreeMap<(Tenant, String), Vec<NetworkMember>> {
+        let mut machines: BTreeMap<MachineId, (Option<NodeId>, &Member)> =
+            paused.iter().map(|member| (member.machine, (None, member))).collect();
+        for (node, uses) in &self.uses {
+            machines.extend(uses.members.iter().map(|member| (member.machine, (member.is_running.then_some(*node), member))));
+        }
+
+        let mut networks: BTreeMap<(Tenant, String), Vec<NetworkMember>> = BTreeMap::new();
+        for (machine, (node, member)) in machines {
+            for NetworkJoin { name, aliases } in &member.networks {
+                let view = NetworkMember {
+                    machine,
+                    name: member.name.clone(),
+                    aliases: aliases.clone(),
+                    address: member.address,
+                    node,
+                };
+                networks.entry((member.tenant.clone(), name.clone())).or_default().push(view);
+            }
+        }
+        networks
+    }
+
+    /// Checks that all nodes have responded.
+    pub(super) fn check_complete(&self, state: &State) -> Result<(), OperationError> {
+        let Some(node) = self.silent.first() else { return Ok(()) };
+        let message =
+            format!("cannot find the members of the private network: node {} does not respond", name_of(state, *node));
+        Err(OperationError::new(ErrorCode::Unreachable, message, "retry once the node is back or has been declared lost"))
+    }
+}
+
+/// Keeps this node's reservations, and surveys the others.
+pub(super) struct Surveyor {
+    local: Arc<LocalNode>,
+    reservations: Reservations,
+}
+
+impl Surveyor {
+    pub(super) fn new(local: &Arc<LocalNode>) -> Self {
+        Self { local: local.clone(), reservations: Arc::default() }
+    }
+
+    pub(super) fn reserve(&self, networks: &NetworkRequest, purpose: Purpose) -> Reservation {
+        let id = Uuid::now_v7();
+        self.reservations.lock().insert(id, Reserved { networks: networks.clone(), purpose, addresses: Vec::new() });
+        Reservation { id, all: Arc::clone(&self.reservations) }
+    }
+
+    pub(super) fn uses_here(&self, request: &NetworkRequest) -> NetworkUses {
+        // Reservations are read first: one is released only after its machines have been registered.
+        let reservations = self.reservations.lock();
+        let reserved_for = reservations.values().filter(|of| request.overlaps(&of.networks)).map(|of| of.purpose).collect();
+        drop(reservations);
+
+        let mut members = Vec::new();
+        for machine in self.local.service().machines().members() {
+            let is_staying = machine.is_live() && machine.lifecycle == Lifecycle::Running;
+            members.extend(Member::of(machine.record()).map(|member| Member { is_running: true, is_staying, ..member }));
+        }
+        members.extend(SavedMachine::unrecorded(&self.local).into_iter().filter_map(|saved| Member::of(saved.record)));
+
+        members.retain(|member| request.shared_with(member).is_some());
+        NetworkUses { members, reserved_for }
+    }
+
+    pub(super) async fn survey(&self, request: &NetworkRequest) -> Result<Survey, OperationError> {
+        let member = self.local.member()?;
+        let state = member.consensus.stale();
+        let call = &Call::of(request);
+        let ask = |node: NodeId| async move {
+            let response = tokio::time::timeout(member.timing.stretch(TIMEOUT), member.call(node, call, Duration::MAX)).await;
+            (node, response)
+        };
+        let responses = futures_util::future::join_all(member.others().into_iter().map(ask)).await;
+
+        let mut survey = Survey { uses: [(member.node(), self.uses_here(request))].into(), silent: Vec::new() };
+        for (node, response) in responses {
+            let can_have_members = state.nodes.get(&node).is_some_and(|node| node.facts.labels.contains_key(NETWORK));
+            match response {
+                Ok(Ok(uses)) => drop(survey.uses.insert(node, uses)),
+                Ok(Err(error)) if error.is_unknown_route() => {}
+                _ if !can_have_members || member.has_stopped_empty(node) => {}
+                _ => survey.silent.push(node),
+            }
+        }
+        Ok(survey)
+    }
+}
+
+/// Returns the paused members of the requested networks.
+pub(super) fn paused_members(state: &State, request: &NetworkRequest) -> Vec<Member> {
+    // Only the records that have the field are parsed.
+    let likely = state.paused.values().filter(|paused| {
+        request.tenant.as_ref().is_none_or(|tenant| *tenant == paused.image.tenant)
+            && paused.record.expose().contains("\"private_address\"")
+    });
+    let members = likely.filter_map(|paused| Member::of(record_of(paused).ok()?));
+    members.filter(|member| request.shared_with(member).is_some()).collect()
+}

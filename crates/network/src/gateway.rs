@@ -1,0 +1,363 @@
+//! The state of the guests that have a way out: their rules, the names that they have resolved, and their connections to the node's
+//! services. It is the same for taps and for the router.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::sync::{Arc, OnceLock};
+
+use ipnet::Ipv4Net;
+use parking_lot::Mutex;
+use router::dns::{self, Query};
+use router::protocol::Protocol;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use types::{Digest, Tenant};
+
+use crate::host::is_own;
+use crate::link::GuestId;
+use crate::nat::{Nat, NatError};
+use crate::policy::{LOOPBACK_ALIAS, LOOPBACK_NAME, PROXIED, Policy, Route, UNRESOLVED};
+use crate::proxy::{HttpProxy, Target};
+use crate::rules::{Interception, Lists, Rules, host_pattern, matches_host};
+use crate::upstream;
+
+/// Maximum number of concurrent DNS queries per guest. Further queries are dropped, and the guest retries.
+const QUERIES_MAX: usize = 64;
+/// Maximum number of real addresses whose names are kept for each guest. Later ones stay unnamed.
+const NAMES_MAX: usize = 1024;
+/// Maximum number of connections that wait for one of the node's services.
+const BACKLOG_MAX: usize = 1024;
+/// Maximum number of a host's addresses that are tried.
+const ATTEMPTS_MAX: usize = 3;
+
+/// The secrets of the cluster, as far as the gateway needs them.
+pub trait Secrets: Send + Sync {
+    /// Returns the certificate of a tenant's CA, and whether any of its secrets names a host.
+    fn authority(&self, tenant: &Tenant) -> Option<(String, bool)>;
+
+    /// Returns whether a tenant has a secret for a host.
+    fn has_host(&self, tenant: &Tenant, host: &str) -> bool;
+}
+
+/// A byte stream.
+pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Stream for T {}
+
+/// A guest's connection to one of the node's services.
+pub struct GuestStream {
+    /// The guest.
+    pub guest: GuestId,
+    /// The address that the guest has connected to.
+    pub destination: SocketAddrV4,
+    /// The connection.
+    pub stream: Box<dyn Stream>,
+}
+
+/// Applies the policy to guests, and resolves their names.
+pub struct Gateway {
+    policy: Policy,
+    /// The nftables rules, if guests have taps. They mirror the lists in `guests`.
+    pub(crate) nat: Option<Nat>,
+    pub(crate) proxy: Option<HttpProxy>,
+    guests: Mutex<HashMap<GuestId, Arc<Guest>>>,
+    claims: OnceLock<mpsc::Sender<GuestStream>>,
+    secrets: OnceLock<SecretProxy>,
+}
+
+struct SecretProxy {
+    secrets: Box<dyn Secrets>,
+    connections: mpsc::Sender<GuestStream>,
+}
+
+struct Guest {
+    lists: Mutex<Arc<Lists>>,
+    /// Held while the lists change, here and in nftables.
+    changing: Mutex<()>,
+    /// The last name that has led to each address.
+    names: Mutex<HashMap<Ipv4Addr, String>>,
+    queries: Arc<Semaphore>,
+}
+
+impl Gateway {
+    pub(crate) fn new(policy: Policy, nat: Option<Nat>, proxy: Option<HttpProxy>) -> Arc<Self> {
+        Arc::new(Self { policy, nat, proxy, guests: Mutex::default(), claims: OnceLock::new(), secrets: OnceLock::new() })
+    }
+
+    /// Returns guests' connections to port 80 of their name server, on the first call.
+    pub fn serve_claims(&self) -> Option<mpsc::Receiver<GuestStream>> {
+        let (sender, receiver) = mpsc::channel(BACKLOG_MAX);
+        self.claims.set(sender).ok().map(|()| receiver)
+    }
+
+    /// Starts leading guests' connections to the hosts that have secrets to the caller (decision 64). Returns them on the first
+    /// call.
+    pub fn intercept(&self, secrets: Box<dyn Secrets>) -> Option<mpsc::Receiver<GuestStream>> {
+        let (connections, receiver) = mpsc::channel(BACKLOG_MAX);
+        self.secrets.set(SecretProxy { secrets, connections }).ok().map(|()| receiver)
+    }
+
+    /// Adds the interception of a tenant's requests to a guest's rules, if the tenant has secrets or the rules have headers.
+    #[must_use]
+    pub fn with_interception(&self, mut rules: Rules, tenant: &Tenant) -> Rules {
+        let authority = self.secrets.get().and_then(|proxy| proxy.secrets.authority(tenant));
+        if let Some((certificate, _)) = authority.filter(|(_, has_hosts)| *has_hosts || !rules.headers.is_empty()) {
+            let headers = std::mem::take(&mut rules.headers);
+            rules.interception = Some(Arc::new(Interception { tenant: tenant.clone(), certificate, headers }));
+        }
+        rules
+    }
+
+    /// Returns the owner of a guest, if its requests are intercepted.
+    #[must_use]
+    pub fn interception_of(&self, guest: GuestId) -> Option<Arc<Interception>> {
+        self.lists(guest)?.rules.interception.clone()
+    }
+
+    /// Returns the last name that a guest has resolved to an address.
+    #[must_use]
+    pub fn name_of(&self, guest: GuestId, address: Ipv4Addr) -> Option<String> {
+        self.guest(guest)?.names.lock().get(&address).cloned()
+    }
+
+    /// Checks that a guest may resolve a name.
+    ///
+    /// # Errors
+    /// If its rules deny everything, and do not allow the name.
+    pub fn check_name(&self, guest: GuestId, name: &str) -> io::Result<()> {
+        if self.lists(guest).is_some_and(|lists| lists.rules.may_look_up(name)) { Ok(()) } else { Err(denied()) }
+    }
+
+    /// Connects to the first address of a host that accepts, among those that the guest could reach by itself.
+    ///
+    /// # Errors
+    /// If the host has no such address, or none accepts.
+    pub async fn connect(&self, guest: GuestId, host: &str, port: u16) -> io::Result<TcpStream> {
+        self.check_name(guest, host)?;
+        let lists = self.lists(guest).ok_or_else(denied)?;
+        let addresses = match self.is_loopback_name(host) {
+            true => vec![Ipv4Addr::LOCALHOST],
+            false => upstream::look_up(&self.policy.settings.name_servers, host).await,
+        };
+
+        let name = self.name_for_proxy(&lists, host);
+        if addresses.is_empty() {
+            return match self.proxy.as_ref().zip(name) {
+                Some((proxy, name)) => Ok(proxy.connect(&Target::Name(name, port)).await?),
+                None => Err(io::Error::new(io::ErrorKind::NotFound, "the name has no IPv4 address")),
+            };
+        }
+
+        let lists = lists.with_learned(host, &addresses).map_or(lists, Arc::new);
+        let routes =
+            addresses.iter().map(|address| self.policy.route_outside(&lists, SocketAddrV4::new(*address, port), is_own));
+        let mut outcome = Err(denied());
+        for route in routes.filter(|route| *route != Route::Denied).take(ATTEMPTS_MAX).collect::<Vec<_>>() {
+            outcome = match (route, &self.proxy) {
+                (Route::Internet(to), Some(proxy)) => {
+                    let target = name.clone().map_or(Target::Address(to), |name| Target::Name(name, port));
+                    proxy.connect(&target).await.map_err(io::Error::from)
+                }
+                (Route::Internet(to) | Route::Direct(to), _) => upstream::connect(to).await,
+                _ => Err(denied()),
+            };
+            if outcome.is_ok() {
+                break;
+            }
+        }
+        outcome
+    }
+
+    /// Sets up a new guest, whose ID may have belonged to another.
+    pub(crate) fn add(&self, id: GuestId, rules: &Rules) -> Result<(), NatError> {
+        let lists = Arc::new(Lists::new(rules));
+        let guest = Arc::new(Guest {
+            lists: Mutex::new(Arc::clone(&lists)),
+            changing: Mutex::new(()),
+            names: Mutex::default(),
+            queries: Arc::new(Semaphore::new(QUERIES_MAX)),
+        });
+
+        // A query of the earlier guest must not change the new guest's chains.
+        let earlier = self.guests.lock().insert(id, guest);
+        let _changing = earlier.as_ref().map(|earlier| earlier.changing.lock());
+        self.mirror(id, &lists)
+    }
+
+    /// Replaces a guest's rules, and forgets the addresses that its old ones have opened.
+    pub(crate) fn set(&self, id: GuestId, rules: &Rules) -> Result<(), NatError> {
+        self.guest(id).map_or(Ok(()), |guest| self.change(id, &guest, |_| Some(Lists::new(rules))))
+    }
+
+    /// Lets a guest reach the addresses of a name, if its rules allow the name.
+    fn learn(&self, id: GuestId, guest: &Arc<Guest>, name: &str, addresses: &[Ipv4Addr]) -> Result<(), NatError> {
+        let addresses: Vec<Ipv4Addr> = addresses.iter().map(|address| self.policy.unaliased(*address)).collect();
+        self.change(id, guest, |lists| lists.with_learned(name, &addresses))
+    }
+
+    fn change(&self, id: GuestId, guest: &Arc<Guest>, change: impl FnOnce(&Lists) -> Option<Lists>) -> Result<(), NatError> {
+        let _changing = guest.changing.lock();
+        let old = Arc::clone(&guest.lists.lock());
+        let is_current = self.guest(id).is_some_and(|current| Arc::ptr_eq(&current, guest));
+        let Some(new) = change(&old).filter(|_| is_current).map(Arc::new) else { return Ok(()) };
+
+        self.mirror(id, &new)?;
+        *guest.lists.lock() = new;
+        Ok(())
+    }
+
+    fn mirror(&self, id: GuestId, lists: &Arc<Lists>) -> Result<(), NatError> {
+        match (id, &self.nat) {
+            (GuestId::Tap(address), Some(nat)) => nat.set(address, lists),
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) fn remove(&self, id: GuestId) {
+        self.guests.lock().remove(&id);
+    }
+
+    /// Removes the guests for which `is_gone` holds. It may be slow.
+    pub(crate) fn remove_where(&self, is_gone: impl Fn(GuestId) -> bool) {
+        let ids: Vec<GuestId> = self.guests.lock().keys().copied().collect();
+        for id in ids.into_iter().filter(|id| is_gone(*id)) {
+            // Check again under the lock, since a new guest may just have got the ID.
+            let mut guests = self.guests.lock();
+            if is_gone(id) {
+                guests.remove(&id);
+            }
+        }
+    }
+
+    /// Decides a guest's flow.
+    pub(crate) fn route(&self, guest: GuestId, protocol: Protocol, to: SocketAddrV4) -> Route {
+        let Some(lists) = self.lists(guest) else { return Route::Denied };
+        if self.proxy.is_some() && UNRESOLVED.contains(to.ip()) && to.port() != dns::PORT {
+            let is_allowed = protocol == Protocol::Tcp && matches!(self.target_of(guest, to), Some(Target::Name(..)));
+            return if is_allowed { Route::Internet(to) } else { Route::Denied };
+        }
+        self.policy.route(&lists, protocol, to, is_own)
+    }
+
+    /// Returns the destination that the operator's proxy is asked for, for a flow to the internet.
+    pub(crate) fn target_of(&self, guest: GuestId, to: SocketAddrV4) -> Option<Target> {
+        let lists = self.lists(guest)?;
+        match self.name_of(guest, *to.ip()).and_then(|name| self.name_for_proxy(&lists, &name)) {
+            Some(name) => Some(Target::Name(name, to.port())),
+            None => (!UNRESOLVED.contains(to.ip())).then_some(Target::Address(to)),
+        }
+    }
+
+    /// Returns a name in the form for the proxy, if the operator and the guest's lists leave its addresses to the proxy.
+    fn name_for_proxy(&self, lists: &Lists, name: &str) -> Option<String> {
+        self.proxy.as_ref().filter(|proxy| proxy.is_by_name)?;
+        let name = host_pattern(name).ok().filter(|name| !name.starts_with('*'))?;
+
+        // The proxy would take a name such as `0x7f.1` for an address, and resolve a single label within its own domain.
+        let (_, top_level) = name.rsplit_once('.')?;
+        let is_public = top_level.starts_with(|first: char| first.is_ascii_alphabetic()) && top_level != "localhost";
+        (is_public && lists.rules.allows_any_address_of(&name)).then_some(name)
+    }
+
+    /// Returns the queue of the service that a route leads to, if that is running.
+    pub(crate) fn service(&self, route: Route) -> Option<&mpsc::Sender<GuestStream>> {
+        match route {
+            Route::Claims => self.claims.get(),
+            Route::SecretProxy => Some(&self.secrets.get()?.connections),
+            _ => None,
+        }
+    }
+
+    /// Takes one of a guest's slots for DNS queries, if one is free.
+    pub(crate) fn query_slot(&self, guest: GuestId) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.guest(guest)?.queries).try_acquire_owned().ok()
+    }
+
+    /// Resolves a guest's query. If its rules allow the name, the addresses are opened before this returns. Returns `None` if the
+    /// message is not a valid query.
+    pub(crate) async fn answer(self: &Arc<Self>, id: GuestId, message: &[u8], is_tcp: bool) -> Option<Vec<u8>> {
+        let query = Query::parse(message)?;
+        let guest = self.guest(id)?;
+        let lists = Arc::clone(&guest.lists.lock());
+        if !lists.rules.may_look_up(&query.name) {
+            return Some(query.empty_response(dns::REFUSED));
+        }
+
+        let is_for_address = matches!(query.kind, dns::A | dns::AAAA | dns::HTTPS);
+        if is_for_address && self.is_intercepted(&lists, &query.name) {
+            return Some(guest.placeholder_response(&query, PROXIED));
+        }
+
+        let response = match self.is_loopback_name(&query.name) {
+            true => query.address_response([LOOPBACK_ALIAS]),
+            false => upstream::resolve(&self.policy.settings.name_servers, &query, is_tcp).await,
+        };
+        if is_for_address && upstream::is_failure(&response) && self.name_for_proxy(&lists, &query.name).is_some() {
+            return Some(guest.placeholder_response(&query, UNRESOLVED));
+        }
+
+        let addresses = upstream::addresses(&response);
+        guest.add_names(&query.name, &addresses);
+        if lists.rules.allows_name(&query.name) {
+            // One at a time, so that guests cannot starve forks or exhaust threads while nftables is busy.
+            let _turn = match &self.nat {
+                Some(nat) => Some(nat.learning.lock().await),
+                None => None,
+            };
+            let gateway = Arc::clone(self);
+            let learning = tokio::task::spawn_blocking(move || gateway.learn(id, &guest, &query.name, &addresses));
+            if let Err(error) = learning.await.ok()? {
+                tracing::warn!(guest = ?id, %error, "opening the addresses of an allowed name failed");
+            }
+        }
+        Some(response)
+    }
+
+    fn is_intercepted(&self, lists: &Lists, name: &str) -> bool {
+        let Some(owner) = &lists.rules.interception else { return false };
+        let name = name.to_ascii_lowercase();
+        owner.headers.keys().any(|host| matches_host(host, &name))
+            || self.secrets.get().is_some_and(|proxy| proxy.secrets.has_host(&owner.tenant, &name))
+    }
+
+    fn is_loopback_name(&self, name: &str) -> bool {
+        self.policy.settings.opens_loopback() && name.eq_ignore_ascii_case(LOOPBACK_NAME)
+    }
+
+    fn guest(&self, id: GuestId) -> Option<Arc<Guest>> {
+        self.guests.lock().get(&id).cloned()
+    }
+
+    fn lists(&self, id: GuestId) -> Option<Arc<Lists>> {
+        Some(Arc::clone(&self.guest(id)?.lists.lock()))
+    }
+}
+
+impl Guest {
+    fn add_names(&self, name: &str, addresses: &[Ipv4Addr]) {
+        let mut names = self.names.lock();
+        // A server must not choose the name that a placeholder stands for.
+        for address in addresses.iter().filter(|address| !PROXIED.contains(*address) && !UNRESOLVED.contains(*address)) {
+            if names.len() < NAMES_MAX || names.contains_key(address) {
+                names.insert(*address, name.to_owned());
+            }
+        }
+    }
+
+    /// Responds with an address of `range` that stands for the name. It depends only on the name, so a guest that has cached it
+    /// can be forked or moved.
+    fn placeholder_response(&self, query: &Query, range: Ipv4Net) -> Vec<u8> {
+        let hash = Digest::of(query.name.to_ascii_lowercase().as_bytes());
+        let offset = u32::from(u16::from_be_bytes([hash.as_bytes()[0], hash.as_bytes()[1]])) & range.hostmask().to_bits();
+        let address = Ipv4Addr::from_bits(range.network().to_bits() | offset);
+
+        self.names.lock().insert(address, query.name.clone());
+        query.address_response([address])
+    }
+}
+
+fn denied() -> io::Error {
+    io::Error::new(io::ErrorKind::PermissionDenied, "the network rules of the machine or its node do not allow this host")
+}

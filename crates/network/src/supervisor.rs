@@ -1,0 +1,343 @@
+//! Keeps the router running, and opens the sockets that it asks for. The node does not trust it with the policy.
+//!
+//! The node keeps a copy of each link's descriptors, and a list of its flows. So a guest's link stays up while the router is
+//! replaced, and the next router can reset the connections that the last one has taken with it.
+
+use std::collections::{BTreeMap, HashMap};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::{Arc, mpsc};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use router::protocol::{Exit, FlowId, FlowKey, FromRouter, LinkId, LinkSettings, Refusal, ToRouter};
+use router::{FLOWS_MAX, channel};
+use rustix::net::{AddressFamily, Shutdown, SocketFlags, SocketType};
+use rustix::process::{Resource, getrlimit};
+use tokio::runtime::Handle;
+use tokio::task::AbortHandle;
+
+use crate::dial::dial;
+use crate::dns;
+use crate::error::NetworkError;
+use crate::gateway::Gateway;
+use crate::link::GuestId;
+use crate::policy::Route;
+use crate::router_process::RouterProcess;
+
+/// Minimum interval between two starts of the router.
+const RESTART_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum time that a change of rules waits for the router to be told.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(crate) struct Supervisor {
+    /// `None` if guests have taps, and the router only connects the members of private networks.
+    gateway: Option<Arc<Gateway>>,
+    runtime: Handle,
+    /// The limit on open files, which the router inherits.
+    descriptors_max: usize,
+    /// The thread that starts routers and reads their messages, once one was needed.
+    thread: Mutex<Option<JoinHandle<()>>>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// `None` while no router runs. The next one is told about all links.
+    session: Option<Session>,
+    /// The number of routers that have been started.
+    generation: u64,
+    links: HashMap<LinkId, RoutedLink>,
+    next_link: u32,
+    flow_count: usize,
+    is_stopped: bool,
+}
+
+/// The connection to one router.
+struct Session {
+    control: Arc<OwnedFd>,
+    outbox: mpsc::Sender<Outgoing>,
+}
+
+enum Outgoing {
+    Message(ToRouter, Arc<[OwnedFd]>),
+    /// Dropped once all earlier messages have been sent.
+    Flush {
+        _done: mpsc::Sender<()>,
+    },
+}
+
+struct RoutedLink {
+    settings: LinkSettings,
+    /// The router's end of the card's socket, and the tap, if any.
+    descriptors: Arc<[OwnedFd]>,
+    flows: BTreeMap<u32, Flow>,
+}
+
+struct Flow {
+    key: FlowKey,
+    /// The task that opens the socket, and serves it if it has DNS queries.
+    task: AbortHandle,
+}
+
+impl Drop for Flow {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl State {
+    fn send(&self, message: ToRouter, descriptors: Arc<[OwnedFd]>) {
+        if let Some(session) = &self.session {
+            // This fails only if the router is being replaced.
+            let _ = session.outbox.send(Outgoing::Message(message, descriptors));
+        }
+    }
+
+    fn remove_flow(&mut self, id: FlowId) {
+        if self.links.get_mut(&id.link).and_then(|link| link.flows.remove(&id.serial)).is_some() {
+            self.flow_count -= 1;
+        }
+    }
+}
+
+impl Supervisor {
+    /// Must be called within a Tokio runtime.
+    pub(crate) fn new(gateway: Option<Arc<Gateway>>) -> Arc<Self> {
+        let descriptors_max = getrlimit(Resource::Nofile).current.and_then(|most| most.try_into().ok()).unwrap_or(usize::MAX);
+        Arc::new(Self {
+            gateway,
+            runtime: Handle::current(),
+            descriptors_max,
+            thread: Mutex::default(),
+            state: Mutex::default(),
+        })
+    }
+
+    /// Starts the first router, unless that has been done.
+    pub(crate) fn start(self: &Arc<Self>) -> Result<(), NetworkError> {
+        let mut thread = self.thread.lock();
+        if thread.is_some() {
+            return Ok(());
+        }
+
+        let (report, started) = mpsc::channel();
+        let supervisor = Arc::clone(self);
+        let spawned = std::thread::Builder::new().name("router".to_owned()).spawn(move || supervisor.supervise(&report));
+        let spawned = spawned.map_err(NetworkError::Router)?;
+        started.recv().map_err(io::Error::other).flatten().map_err(NetworkError::Router)?;
+        *thread = Some(spawned);
+        Ok(())
+    }
+
+    /// Adds a link. Returns its ID, and the socket for the guest's card.
+    pub(crate) fn attach(
+        self: &Arc<Self>,
+        settings: LinkSettings,
+        tap: Option<OwnedFd>,
+    ) -> Result<(LinkId, OwnedFd), NetworkError> {
+        self.start()?;
+        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+        let (card, routers) = rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)
+            .map_err(|error| NetworkError::Io { step: "creating a link to the router", source: error.into() })?;
+        let descriptors: Arc<[OwnedFd]> = std::iter::once(routers).chain(tap).collect();
+
+        let mut state = self.state.lock();
+        let id = loop {
+            let id = LinkId(state.next_link);
+            // The router reserves the highest ID.
+            state.next_link = (state.next_link + 1) % u32::MAX;
+            if !state.links.contains_key(&id) {
+                break id;
+            }
+        };
+        state.send(ToRouter::Attach(id, settings.clone()), Arc::clone(&descriptors));
+        state.links.insert(id, RoutedLink { settings, descriptors, flows: BTreeMap::new() });
+        Ok((id, card))
+    }
+
+    /// Resets the flows of a link that its rules no longer allow. A flow that is added later is decided by the new rules.
+    pub(crate) fn reset_denied_flows(&self, link: LinkId) {
+        let Some(gateway) = &self.gateway else { return };
+        let mut flows: Vec<(u32, FlowKey)> = match self.state.lock().links.get(&link) {
+            Some(routed) => routed.flows.iter().map(|(serial, flow)| (*serial, flow.key)).collect(),
+            None => return,
+        };
+        flows.retain(|(_, key)| gateway.route(GuestId::Routed(link), key.protocol, key.destination) == Route::Denied);
+        if flows.is_empty() {
+            return;
+        }
+
+        let (done, flushed) = mpsc::channel();
+        let state = self.state.lock();
+        for (serial, key) in flows {
+            state.send(ToRouter::Reset(FlowId { link, serial }, key), Arc::default());
+        }
+        let is_queued =
+            state.session.as_ref().is_some_and(|session| session.outbox.send(Outgoing::Flush { _done: done }).is_ok());
+        drop(state);
+
+        if is_queued && flushed.recv_timeout(FLUSH_TIMEOUT) == Err(mpsc::RecvTimeoutError::Timeout) {
+            tracing::warn!("the router is slow to take new rules");
+        }
+    }
+
+    /// Stops the router, and waits until it has exited.
+    pub(crate) fn stop(&self) {
+        let mut state = self.state.lock();
+        state.is_stopped = true;
+        state.links.clear();
+        if let Some(session) = &state.session {
+            close(&session.control);
+        }
+        drop(state);
+
+        if let Some(thread) = self.thread.lock().take() {
+            // A panic has been logged.
+            let _ = thread.join();
+        }
+    }
+
+    /// Runs one router after another, until the node stops. `report` gets the result of the first start, which is not retried.
+    fn supervise(self: &Arc<Self>, report: &mpsc::Sender<io::Result<()>>) {
+        let mut report = Some(report);
+        while !self.state.lock().is_stopped {
+            let began = Instant::now();
+            match (self.begin_session(), report.take()) {
+                (Ok(process), report) => {
+                    let _ = report.map(|report| report.send(Ok(())));
+                    self.serve(process);
+                }
+                (Err(error), Some(report)) => return drop(report.send(Err(error))),
+                (Err(error), None) => tracing::error!(%error, "cannot restart the router; will retry"),
+            }
+
+            if !self.state.lock().is_stopped {
+                std::thread::sleep(RESTART_INTERVAL.saturating_sub(began.elapsed()));
+            }
+        }
+    }
+
+    /// Starts a router, and tells it about all links and about the connections that its predecessor had.
+    fn begin_session(&self) -> io::Result<RouterProcess> {
+        let process = RouterProcess::start()?;
+        let control = Arc::new(process.control.try_clone()?);
+        let (outbox, queue) = mpsc::channel();
+        let writers = Arc::clone(&control);
+        std::thread::Builder::new().name("router-writer".to_owned()).spawn(move || write_messages(&writers, &queue))?;
+
+        let mut state = self.state.lock();
+        if state.is_stopped {
+            close(&control);
+        }
+        state.session = Some(Session { control, outbox });
+        state.generation += 1;
+        state.flow_count = 0;
+
+        let mut links = std::mem::take(&mut state.links);
+        for (id, link) in &mut links {
+            state.send(ToRouter::Attach(*id, link.settings.clone()), Arc::clone(&link.descriptors));
+            for (serial, flow) in std::mem::take(&mut link.flows) {
+                state.send(ToRouter::Reset(FlowId { link: *id, serial }, flow.key), Arc::default());
+            }
+        }
+        state.links = links;
+        Ok(process)
+    }
+
+    /// Handles a router's messages, until it exits or sends a malformed one.
+    fn serve(self: &Arc<Self>, mut process: RouterProcess) {
+        let mut buffer = [0; 256];
+        let error = loop {
+            match channel::receive(&process.control, &mut buffer) {
+                Ok((FromRouter::Open(id, key), _)) => self.open(id, key),
+                Ok((FromRouter::Closed(id), _)) => self.state.lock().remove_flow(id),
+                Ok((FromRouter::Detached(link), _)) => self.detach(link),
+                Ok((FromRouter::Started(_), _)) => break io::ErrorKind::InvalidData.into(),
+                Err(error) => break error,
+            }
+        };
+
+        let exit = process.stop();
+        let mut state = self.state.lock();
+        state.session = None;
+        if !state.is_stopped {
+            tracing::error!(%error, exit, "the router has failed; restarting it, and resetting guests' connections");
+        }
+    }
+
+    fn open(self: &Arc<Self>, id: FlowId, key: FlowKey) {
+        let mut state = self.state.lock();
+        state.remove_flow(id);
+
+        // Some descriptors are kept for the links of new machines, and no guest gets more than a part of the rest.
+        let has_room = state.flow_count + 2 * state.links.len() < self.descriptors_max / 4 * 3;
+        let flows_max = FLOWS_MAX.min(self.descriptors_max / 3);
+        let generation = state.generation;
+        let is_open = |link: &&mut RoutedLink| link.settings.exit == Exit::Sockets && link.flows.len() < flows_max && has_room;
+        let (Some(link), Some(gateway)) = (state.links.get_mut(&id.link).filter(is_open), &self.gateway) else {
+            return state.send(ToRouter::Refused(id, Refusal::Denied), Arc::default());
+        };
+
+        let task = self.runtime.spawn(Arc::clone(self).serve_flow(Arc::clone(gateway), generation, id, key));
+        link.flows.insert(id.serial, Flow { key, task: task.abort_handle() });
+        state.flow_count += 1;
+    }
+
+    async fn serve_flow(self: Arc<Self>, gateway: Arc<Gateway>, generation: u64, id: FlowId, key: FlowKey) {
+        let respond = |message: ToRouter, descriptors: Arc<[OwnedFd]>| {
+            // The next router may use the same ID for another flow.
+            let state = self.state.lock();
+            if state.generation == generation {
+                state.send(message, descriptors);
+            }
+        };
+
+        let guest = GuestId::Routed(id.link);
+        let dialed = match dial(&gateway, guest, key).await {
+            Ok(dialed) => dialed,
+            Err(refusal) => return respond(ToRouter::Refused(id, refusal), Arc::default()),
+        };
+        respond(ToRouter::Opened(id), Arc::new([dialed.socket]));
+
+        if let Some(queries) = dialed.queries {
+            // An error means that the router has closed the flow.
+            let _ = dns::serve_flow(&gateway, guest, &queries).await;
+            respond(ToRouter::Reset(id, key), Arc::default());
+        }
+    }
+
+    fn detach(&self, id: LinkId) {
+        let mut state = self.state.lock();
+        let Some(link) = state.links.remove(&id) else { return };
+        state.flow_count -= link.flows.len();
+        drop(state);
+
+        if let Some(gateway) = &self.gateway {
+            gateway.remove(GuestId::Routed(id));
+        }
+        // Removing a tap takes milliseconds, for which other guests' flows must not wait.
+        if matches!(link.settings.exit, Exit::Tap { .. }) {
+            self.runtime.spawn_blocking(move || drop(link));
+        }
+    }
+}
+
+/// Sends the queued messages. A router that does not take them is given up.
+fn write_messages(control: &OwnedFd, queue: &mpsc::Receiver<Outgoing>) {
+    for outgoing in queue {
+        let Outgoing::Message(message, descriptors) = outgoing else { continue };
+        let descriptors: Vec<_> = descriptors.iter().map(AsFd::as_fd).collect();
+        if let Err(error) = channel::send(control, &message, &descriptors) {
+            tracing::debug!(%error, "cannot send a message to the router");
+            return close(control);
+        }
+    }
+}
+
+/// Ends a session: both the router and the thread that reads its messages see the end of the socket.
+fn close(control: &OwnedFd) {
+    // This cannot fail on a connected Unix socket.
+    let _ = rustix::net::shutdown(control, Shutdown::Both);
+}
