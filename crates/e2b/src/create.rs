@@ -275,6 +275,9 @@ pub(crate) async fn fork(
         lifetime_ms,
         publish: Vec::new(),
         volumes: Vec::new(),
+        networks: Vec::new(),
+        // Rules would give the branch a way out that a member of internal networks does not have.
+        egress: record.terms.egress.filter(|_| record.is_connected || record.private_address.is_none()),
         ..record.terms
     };
     let request =

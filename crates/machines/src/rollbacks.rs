@@ -113,7 +113,9 @@ impl Restore {
     fn place(&self, state: &State) -> Option<NodeId> {
         let name = names::checkpoint(&self.target.tenant, self.target.view.id);
         let image = ImageKey { digest: Membership::template(state, &name)?, tenant: self.target.tenant.clone() };
-        let request = replacement_of(&self.record, ForkSource::Template(name.to_string()));
+        let mut request = replacement_of(&self.record, ForkSource::Template(name.to_string()));
+        // The node needs a guest network for these too, although the fork itself joins none.
+        request.terms.networks.clone_from(&self.record.terms.networks);
         let plan = Membership::place_ahead_of_tasks(
             (state, &Loads::new()),
             &image,

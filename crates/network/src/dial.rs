@@ -1,8 +1,9 @@
-//! Opens the socket for one of the router's flows, if the policy allows it.
+//! Opens the socket for one of the router's flows.
 
 use std::io;
 use std::net::SocketAddrV4;
 use std::os::fd::OwnedFd;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,26 +27,28 @@ const HTTP_PORT: u16 = 80;
 pub(crate) struct Dialed {
     /// The end for the router.
     pub(crate) socket: OwnedFd,
-    /// The other end, if the flow has DNS datagrams for the node.
-    pub(crate) queries: Option<UnixDatagram>,
+    /// The work that serves the other end, if the node has that. It must end with the flow.
+    pub(crate) service: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
 impl From<OwnedFd> for Dialed {
     fn from(socket: OwnedFd) -> Self {
-        Self { socket, queries: None }
+        Self { socket, service: None }
     }
 }
 
-pub(crate) async fn dial(gateway: &Arc<Gateway>, guest: GuestId, key: FlowKey) -> Result<Dialed, Refusal> {
-    let route = gateway.route(guest, key.protocol, key.destination);
+/// Opens a socket on the route that the policy has chosen.
+pub(crate) async fn dial(gateway: &Arc<Gateway>, guest: GuestId, key: FlowKey, route: Route) -> Result<Dialed, Refusal> {
     let dialed = match (route, key.protocol, &gateway.proxy) {
         (Route::Denied, ..) => return Err(Refusal::Denied),
-        (Route::NameServer, Protocol::Udp, _) => UnixDatagram::pair()
-            .and_then(|(own, routers)| Ok(Dialed { socket: routers.into_std()?.into(), queries: Some(own) })),
-        (Route::NameServer, ..) => stream_pair(|own| drop(tokio::spawn(dns::serve_stream(Arc::clone(gateway), guest, own)))),
+        (Route::NameServer, Protocol::Udp, _) => name_server(Arc::clone(gateway), guest),
+        (Route::NameServer, ..) => stream_pair(|own| dns::serve_stream(Arc::clone(gateway), guest, own)),
         (Route::Claims | Route::SecretProxy, ..) => {
             let permit = gateway.service(route).and_then(|service| service.try_reserve().ok()).ok_or(Refusal::Refused)?;
-            stream_pair(|own| permit.send(GuestStream { guest, destination: key.destination, stream: Box::new(own) }))
+            stream_pair(|own| {
+                permit.send(GuestStream { guest, destination: key.destination, stream: Box::new(own) });
+                std::future::ready(())
+            })
         }
         (Route::Internet(to), Protocol::Tcp, Some(proxy)) => {
             through_proxy(proxy, gateway.target_of(guest, to).ok_or(Refusal::Denied)?).await
@@ -70,7 +73,7 @@ async fn through_proxy(proxy: &HttpProxy, target: Target) -> io::Result<Dialed> 
         (Ok(stream), _) => for_router(stream),
         // Many proxies allow tunnels only to port 443.
         (Err(ProxyError::Forbidden(_)), Target::Name(name, HTTP_PORT)) => {
-            stream_pair(|own| drop(tokio::spawn(proxy.clone().forward_requests(name, own))))
+            stream_pair(|own| proxy.clone().forward_requests(name, own))
         }
         (Err(error), target) => {
             proxy.warn(&target, &error);
@@ -79,12 +82,20 @@ async fn through_proxy(proxy: &HttpProxy, target: Target) -> io::Result<Dialed> 
     }
 }
 
+/// Creates a flow of datagrams to the node's DNS forwarder.
+fn name_server(gateway: Arc<Gateway>, guest: GuestId) -> io::Result<Dialed> {
+    let (own, routers) = UnixDatagram::pair()?;
+    let service = async move {
+        // An error means that the router has closed the flow.
+        let _ = dns::serve_flow(&gateway, guest, &own).await;
+    };
+    Ok(Dialed { socket: routers.into_std()?.into(), service: Some(Box::pin(service)) })
+}
+
 /// Creates a connection to the node itself, and passes the node's end to `serve`.
-fn stream_pair(serve: impl FnOnce(UnixStream)) -> io::Result<Dialed> {
+fn stream_pair<F: Future<Output = ()> + Send + 'static>(serve: impl FnOnce(UnixStream) -> F) -> io::Result<Dialed> {
     let (own, routers) = UnixStream::pair()?;
-    let socket = OwnedFd::from(routers.into_std()?);
-    serve(own);
-    Ok(socket.into())
+    Ok(Dialed { socket: routers.into_std()?.into(), service: Some(Box::pin(serve(own))) })
 }
 
 fn for_router(stream: TcpStream) -> io::Result<Dialed> {

@@ -43,7 +43,7 @@ impl NetworkError {
                 _ => "check the kernel log for the cause",
             },
             Self::LoosePathFilter { setting } => {
-                return format!("set {setting}=1, also in /etc/sysctl.d, or use --guest-nat (docs/guide/networks.md)");
+                return format!("set {setting}=1, also in /etc/sysctl.d, or use --guest-nat (docs/guide/taps.md)");
             }
             Self::Nat(error) => error.remedy(),
             Self::Router(_) => vm::jail::SEE_DOCTOR,

@@ -18,7 +18,7 @@ use types::{Digest, Tenant};
 use crate::host::is_own;
 use crate::link::GuestId;
 use crate::nat::{Nat, NatError};
-use crate::policy::{LOOPBACK_ALIAS, LOOPBACK_NAME, PROXIED, Policy, Route, UNRESOLVED};
+use crate::policy::{BY_NAME, LOOPBACK_ALIAS, LOOPBACK_NAME, PROXIED, Policy, Route};
 use crate::proxy::{HttpProxy, Target};
 use crate::rules::{Interception, Lists, Rules, host_pattern, matches_host};
 use crate::upstream;
@@ -27,6 +27,8 @@ use crate::upstream;
 const QUERIES_MAX: usize = 64;
 /// Maximum number of real addresses whose names are kept for each guest. Later ones stay unnamed.
 const NAMES_MAX: usize = 1024;
+/// Number of placeholders that are tried for a name, before it takes the first from another name.
+const PROBES_MAX: u32 = 16;
 /// Maximum number of connections that wait for one of the node's services.
 const BACKLOG_MAX: usize = 1024;
 /// Maximum number of a host's addresses that are tried.
@@ -234,20 +236,36 @@ impl Gateway {
     /// Decides a guest's flow.
     pub(crate) fn route(&self, guest: GuestId, protocol: Protocol, to: SocketAddrV4) -> Route {
         let Some(lists) = self.lists(guest) else { return Route::Denied };
-        if self.proxy.is_some() && UNRESOLVED.contains(to.ip()) && to.port() != dns::PORT {
+        if self.proxy.is_some() && BY_NAME.contains(to.ip()) && to.port() != dns::PORT {
             let is_allowed = protocol == Protocol::Tcp && matches!(self.target_of(guest, to), Some(Target::Name(..)));
             return if is_allowed { Route::Internet(to) } else { Route::Denied };
         }
         self.policy.route(&lists, protocol, to, is_own)
     }
 
-    /// Returns the destination that the operator's proxy is asked for, for a flow to the internet.
+    /// Returns the destination that the operator's proxy is asked for, for a flow to the internet. Only a placeholder leads to a
+    /// name, since many names may share a real address.
     pub(crate) fn target_of(&self, guest: GuestId, to: SocketAddrV4) -> Option<Target> {
-        let lists = self.lists(guest)?;
-        match self.name_of(guest, *to.ip()).and_then(|name| self.name_for_proxy(&lists, &name)) {
-            Some(name) => Some(Target::Name(name, to.port())),
-            None => (!UNRESOLVED.contains(to.ip())).then_some(Target::Address(to)),
+        if !BY_NAME.contains(to.ip()) {
+            return Some(Target::Address(to));
         }
+        let name = self.name_for_proxy(&*self.lists(guest)?, &self.name_of(guest, *to.ip())?)?;
+        Some(Target::Name(name, to.port()))
+    }
+
+    /// Whether a name is left to the proxy, given the response of the host's DNS servers: if they do not know it, or if all its
+    /// addresses are on the internet.
+    fn goes_by_name(&self, lists: &Lists, name: &str, response: &[u8]) -> bool {
+        if self.name_for_proxy(lists, name).is_none() {
+            return false;
+        }
+
+        let addresses = upstream::addresses(response);
+        let unrestricted = Lists::new(&Rules::default());
+        let is_on_internet = |address: &Ipv4Addr| {
+            matches!(self.policy.route_outside(&unrestricted, SocketAddrV4::new(*address, 0), is_own), Route::Internet(_))
+        };
+        upstream::is_failure(response) || !addresses.is_empty() && addresses.iter().all(is_on_internet)
     }
 
     /// Returns a name in the form for the proxy, if the operator and the guest's lists leave its addresses to the proxy.
@@ -294,8 +312,8 @@ impl Gateway {
             true => query.address_response([LOOPBACK_ALIAS]),
             false => upstream::resolve(&self.policy.settings.name_servers, &query, is_tcp).await,
         };
-        if is_for_address && upstream::is_failure(&response) && self.name_for_proxy(&lists, &query.name).is_some() {
-            return Some(guest.placeholder_response(&query, UNRESOLVED));
+        if is_for_address && self.goes_by_name(&lists, &query.name, &response) {
+            return Some(guest.placeholder_response(&query, BY_NAME));
         }
 
         let addresses = upstream::addresses(&response);
@@ -339,25 +357,82 @@ impl Guest {
     fn add_names(&self, name: &str, addresses: &[Ipv4Addr]) {
         let mut names = self.names.lock();
         // A server must not choose the name that a placeholder stands for.
-        for address in addresses.iter().filter(|address| !PROXIED.contains(*address) && !UNRESOLVED.contains(*address)) {
+        for address in addresses.iter().filter(|address| !PROXIED.contains(*address) && !BY_NAME.contains(*address)) {
             if names.len() < NAMES_MAX || names.contains_key(address) {
                 names.insert(*address, name.to_owned());
             }
         }
     }
 
-    /// Responds with an address of `range` that stands for the name. It depends only on the name, so a guest that has cached it
-    /// can be forked or moved.
+    /// Responds with an address of `range` that stands for the name. Unless another name has it, it depends only on the name, so a
+    /// guest that has cached it can be forked or moved.
     fn placeholder_response(&self, query: &Query, range: Ipv4Net) -> Vec<u8> {
         let hash = Digest::of(query.name.to_ascii_lowercase().as_bytes());
-        let offset = u32::from(u16::from_be_bytes([hash.as_bytes()[0], hash.as_bytes()[1]])) & range.hostmask().to_bits();
-        let address = Ipv4Addr::from_bits(range.network().to_bits() | offset);
+        let first = u32::from(u16::from_be_bytes([hash.as_bytes()[0], hash.as_bytes()[1]]));
+        let nth = |index: u32| Ipv4Addr::from_bits(range.network().to_bits() | (first + index) & range.hostmask().to_bits());
 
-        self.names.lock().insert(address, query.name.clone());
+        let mut names = self.names.lock();
+        let is_usable = |address: &Ipv4Addr| names.get(address).is_none_or(|name| name.eq_ignore_ascii_case(&query.name));
+        let address = (0..PROBES_MAX).map(nth).find(is_usable).unwrap_or_else(|| nth(0));
+        names.insert(address, query.name.clone());
         query.address_response([address])
     }
 }
 
 fn denied() -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, "the network rules of the machine or its node do not allow this host")
+}
+
+#[cfg(test)]
+mod tests {
+    use router::protocol::LinkId;
+
+    use super::*;
+    use crate::PolicySettings;
+
+    const GUEST: GuestId = GuestId::Routed(LinkId(0));
+
+    /// Starts a DNS server on the loopback interface that resolves every name to one address.
+    async fn gateway_resolving_to(address: Ipv4Addr) -> Arc<Gateway> {
+        let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let settings = PolicySettings { name_servers: vec![socket.local_addr().unwrap()], ..PolicySettings::default() };
+        tokio::spawn(async move {
+            let mut query = [0; 512];
+            while let Ok((len, from)) = socket.recv_from(&mut query).await {
+                socket.send_to(&Query::parse(&query[..len]).unwrap().address_response([address]), from).await.unwrap();
+            }
+        });
+
+        let gateway = Gateway::new(Policy { settings, taps: None }, None, Some(HttpProxy::parse("127.0.0.1:1", true).unwrap()));
+        gateway.add(GUEST, &Rules::default()).unwrap();
+        gateway
+    }
+
+    async fn resolve(gateway: &Arc<Gateway>, label: &str) -> SocketAddrV4 {
+        let name = [&[u8::try_from(label.len()).unwrap()], label.as_bytes(), b"\x04test\0"].concat();
+        let query = [b"\0\x07\x01\0\0\x01\0\0\0\0\0\0", name.as_slice(), b"\0\x01\0\x01"].concat();
+        SocketAddrV4::new(upstream::addresses(&gateway.answer(GUEST, &query, false).await.unwrap())[0], 443)
+    }
+
+    #[tokio::test]
+    async fn proxy_gets_the_right_name_if_many_share_an_address() {
+        let gateway = gateway_resolving_to(Ipv4Addr::new(203, 0, 113, 1)).await;
+        let mut resolved = Vec::new();
+        for index in 0..NAMES_MAX + 100 {
+            resolved.push(resolve(&gateway, &format!("h{index}")).await);
+        }
+
+        for (index, to) in resolved.into_iter().enumerate() {
+            assert_eq!(gateway.route(GUEST, Protocol::Tcp, to), Route::Internet(to));
+            assert_eq!(gateway.target_of(GUEST, to), Some(Target::Name(format!("h{index}.test"), 443)));
+        }
+    }
+
+    #[tokio::test]
+    async fn name_with_a_closed_address_is_not_left_to_the_proxy() {
+        for closed in [Ipv4Addr::LOCALHOST, Ipv4Addr::new(10, 0, 0, 1), Ipv4Addr::new(169, 254, 192, 7)] {
+            let gateway = gateway_resolving_to(closed).await;
+            assert_eq!(gateway.route(GUEST, Protocol::Tcp, resolve(&gateway, "a").await), Route::Denied, "{closed}");
+        }
+    }
 }

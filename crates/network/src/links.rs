@@ -136,7 +136,7 @@ impl GuestNetwork {
             gateway.set(guest, rules)?;
         }
         if let GuestId::Routed(link) = guest {
-            self.supervisor.reset_denied_flows(link);
+            self.supervisor.apply_rules(link);
         }
         Ok(())
     }

@@ -27,8 +27,8 @@ pub(crate) const CLOSED: [Ipv4Net; 11] = [
 ];
 /// The addresses that stand for hosts whose requests get secrets.
 pub(crate) const PROXIED: Ipv4Net = range([169, 254, 64, 0], 18);
-/// The addresses that stand for names which only the operator's proxy can resolve.
-pub(crate) const UNRESOLVED: Ipv4Net = range([169, 254, 192, 0], 18);
+/// The addresses that stand for the names that are left to the operator's proxy.
+pub(crate) const BY_NAME: Ipv4Net = range([169, 254, 192, 0], 18);
 /// The address and the name at which guests reach the host's loopback, if the operator has opened it.
 pub(crate) const LOOPBACK_ALIAS: Ipv4Addr = Ipv4Addr::new(169, 254, 0, 1);
 pub(crate) const LOOPBACK_NAME: &str = "host.farfork.internal";

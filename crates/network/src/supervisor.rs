@@ -11,7 +11,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use router::protocol::{Exit, FlowId, FlowKey, FromRouter, LinkId, LinkSettings, Refusal, ToRouter};
+use router::protocol::{Exit, FlowId, FlowKey, FromRouter, LinkId, LinkSettings, Protocol, Refusal, ToRouter};
 use router::{FLOWS_MAX, channel};
 use rustix::net::{AddressFamily, Shutdown, SocketFlags, SocketType};
 use rustix::process::{Resource, getrlimit};
@@ -19,7 +19,6 @@ use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
 
 use crate::dial::dial;
-use crate::dns;
 use crate::error::NetworkError;
 use crate::gateway::Gateway;
 use crate::link::GuestId;
@@ -77,7 +76,8 @@ struct RoutedLink {
 
 struct Flow {
     key: FlowKey,
-    /// The task that opens the socket, and serves it if it has DNS queries.
+    route: Route,
+    /// The task that opens the socket, and serves it if it leads to the node.
     task: AbortHandle,
 }
 
@@ -157,21 +157,21 @@ impl Supervisor {
         Ok((id, card))
     }
 
-    /// Resets the flows of a link that its rules no longer allow. A flow that is added later is decided by the new rules.
-    pub(crate) fn reset_denied_flows(&self, link: LinkId) {
+    /// Resets the flows of a link that its rules would now route differently. A flow that is added later is decided by the new rules.
+    pub(crate) fn apply_rules(&self, link: LinkId) {
         let Some(gateway) = &self.gateway else { return };
-        let mut flows: Vec<(u32, FlowKey)> = match self.state.lock().links.get(&link) {
-            Some(routed) => routed.flows.iter().map(|(serial, flow)| (*serial, flow.key)).collect(),
+        let mut flows: Vec<(u32, FlowKey, Route)> = match self.state.lock().links.get(&link) {
+            Some(routed) => routed.flows.iter().map(|(serial, flow)| (*serial, flow.key, flow.route)).collect(),
             None => return,
         };
-        flows.retain(|(_, key)| gateway.route(GuestId::Routed(link), key.protocol, key.destination) == Route::Denied);
+        flows.retain(|(_, key, route)| gateway.route(GuestId::Routed(link), key.protocol, key.destination) != *route);
         if flows.is_empty() {
             return;
         }
 
         let (done, flushed) = mpsc::channel();
         let state = self.state.lock();
-        for (serial, key) in flows {
+        for (serial, key, _) in flows {
             state.send(ToRouter::Reset(FlowId { link, serial }, key), Arc::default());
         }
         let is_queued =
@@ -280,12 +280,18 @@ impl Supervisor {
             return state.send(ToRouter::Refused(id, Refusal::Denied), Arc::default());
         };
 
-        let task = self.runtime.spawn(Arc::clone(self).serve_flow(Arc::clone(gateway), generation, id, key));
-        link.flows.insert(id.serial, Flow { key, task: task.abort_handle() });
+        // This is decided under the lock, so that a change of the rules either applies to the flow or finds it.
+        let route = gateway.route(GuestId::Routed(id.link), key.protocol, key.destination);
+        if route == Route::Denied {
+            return state.send(ToRouter::Refused(id, Refusal::Denied), Arc::default());
+        }
+
+        let task = self.runtime.spawn(Arc::clone(self).serve_flow(Arc::clone(gateway), generation, id, key, route));
+        link.flows.insert(id.serial, Flow { key, route, task: task.abort_handle() });
         state.flow_count += 1;
     }
 
-    async fn serve_flow(self: Arc<Self>, gateway: Arc<Gateway>, generation: u64, id: FlowId, key: FlowKey) {
+    async fn serve_flow(self: Arc<Self>, gateway: Arc<Gateway>, generation: u64, id: FlowId, key: FlowKey, route: Route) {
         let respond = |message: ToRouter, descriptors: Arc<[OwnedFd]>| {
             // The next router may use the same ID for another flow.
             let state = self.state.lock();
@@ -294,16 +300,16 @@ impl Supervisor {
             }
         };
 
-        let guest = GuestId::Routed(id.link);
-        let dialed = match dial(&gateway, guest, key).await {
+        let dialed = match dial(&gateway, GuestId::Routed(id.link), key, route).await {
             Ok(dialed) => dialed,
             Err(refusal) => return respond(ToRouter::Refused(id, refusal), Arc::default()),
         };
         respond(ToRouter::Opened(id), Arc::new([dialed.socket]));
 
-        if let Some(queries) = dialed.queries {
-            // An error means that the router has closed the flow.
-            let _ = dns::serve_flow(&gateway, guest, &queries).await;
+        let Some(service) = dialed.service else { return };
+        service.await;
+        // Unlike a stream, a datagram socket does not tell the router that its other end is closed.
+        if key.protocol != Protocol::Tcp {
             respond(ToRouter::Reset(id, key), Arc::default());
         }
     }
@@ -340,4 +346,49 @@ fn write_messages(control: &OwnedFd, queue: &mpsc::Receiver<Outgoing>) {
 fn close(control: &OwnedFd) {
     // This cannot fail on a connected Unix socket.
     let _ = rustix::net::shutdown(control, Shutdown::Both);
+}
+
+#[cfg(test)]
+mod tests {
+    use api::wire::Egress;
+    use router::addresses::{GATEWAY, GUEST};
+
+    use super::*;
+    use crate::policy::Policy;
+    use crate::{PolicySettings, Rules};
+
+    #[test]
+    fn new_rules_reset_a_connection_to_a_name_server_that_they_no_longer_name() {
+        // The runtime never runs, so no flow is opened.
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let _runtime = runtime.enter();
+        let gateway = Gateway::new(Policy { settings: PolicySettings::default(), taps: None }, None, None);
+        let supervisor = Supervisor::new(Some(Arc::clone(&gateway)));
+
+        let link = LinkId(0);
+        let settings = LinkSettings { address: GUEST, gateway: GATEWAY, exit: Exit::Sockets, networks: Vec::new() };
+        let (outbox, queue) = mpsc::channel();
+        let control = Arc::new(std::os::unix::net::UnixDatagram::unbound().unwrap().into());
+        supervisor.state.lock().session = Some(Session { control, outbox });
+        supervisor
+            .state
+            .lock()
+            .links
+            .insert(link, RoutedLink { settings, descriptors: Arc::default(), flows: BTreeMap::new() });
+
+        let allowed = Egress { allow: vec!["203.0.113.1".to_owned()], ..Egress::default() };
+        gateway.add(GuestId::Routed(link), &Rules::of(&allowed).unwrap()).unwrap();
+        let key = |to: &str| FlowKey { guest_port: 1, protocol: Protocol::Tcp, destination: to.parse().unwrap() };
+        supervisor.open(FlowId { link, serial: 2 }, key("203.0.113.1:53"));
+        supervisor.open(FlowId { link, serial: 3 }, key("169.254.0.53:53"));
+
+        gateway.set(GuestId::Routed(link), &Rules::deny_all()).unwrap();
+        let reader = std::thread::spawn(move || {
+            let message = |outgoing| if let Outgoing::Message(message, _) = outgoing { Some(message) } else { None };
+            queue.into_iter().map_while(message).collect::<Vec<_>>()
+        });
+        supervisor.apply_rules(link);
+        supervisor.state.lock().session = None;
+        assert_eq!(reader.join().unwrap(), [ToRouter::Reset(FlowId { link, serial: 2 }, key("203.0.113.1:53"))]);
+    }
 }

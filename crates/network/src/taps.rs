@@ -1,5 +1,5 @@
 //! Tap devices, each with its own addresses and sysctls. Forwarding is left to `nat` or to the administrator
-//! (docs/guide/networks.md).
+//! (docs/guide/taps.md).
 //!
 //! A tap exists as long as a process holds its file descriptor. The kernel therefore tracks which addresses are in use: creating
 //! a tap fails if its name, which is derived from the address, already exists.

@@ -13,7 +13,7 @@ use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
 pub use api::wire::{Freeze, Guest, SourceState, Usage};
-use network::{Gateway, GuestNetwork, Link, Membership, Rules};
+use network::{Gateway, GuestNetwork, Link, Plug};
 use types::{CpuProfile, Digest, ImageId, MachineId, Tenant};
 use vm::Class;
 
@@ -44,13 +44,11 @@ pub trait Machines: Send + Sync + 'static {
         None
     }
 
-    /// Connects a machine's network interface to this host's guest network, in place of any earlier link. Without `rules` it has no
-    /// way out. The machine keeps its address until it exits.
+    /// Connects a machine's network interface to a link of the guest network, in place of any earlier one.
     ///
     /// # Errors
-    /// [`EngineError`] of kind [`ErrorKind::UnknownMachine`], [`ErrorKind::Ended`], [`ErrorKind::NoGuestNetwork`], or
-    /// [`ErrorKind::Exhausted`] if all addresses are taken.
-    fn plug(&self, _machine: MachineId, _rules: Option<&Rules>, _membership: Option<Membership>) -> Result<Link, EngineError> {
+    /// [`EngineError`] of kind [`ErrorKind::UnknownMachine`] or [`ErrorKind::Ended`].
+    fn plug(&self, _machine: MachineId, _plug: Plug) -> Result<Link, EngineError> {
         Err(no_guests())
     }
 

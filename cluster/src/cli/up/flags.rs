@@ -53,10 +53,11 @@ pub(super) fn of_node(state: &State, index: usize, memory_bytes: u64) -> Vec<Str
     flags
 }
 
-/// Returns the value of the user's `--guest-proxy`. Nodes get it in their environment: it may have a password, and all users of
-/// the host can read a command line.
+/// Returns the value of the user's `--guest-proxy`, or else of its variable at an earlier start. Nodes get it in their environment:
+/// it may have a password, and all users of the host can read a command line.
 pub(super) fn proxy(state: &State) -> Option<&str> {
-    effective(state).into_iter().rfind(|(name, _)| *name == GUEST_PROXY)?.1
+    let from_flag = effective(state).into_iter().rfind(|(name, _)| *name == GUEST_PROXY).and_then(|(_, value)| value);
+    from_flag.or(state.guest_proxy.as_deref().filter(|_| state.has_router))
 }
 
 /// Returns whether the user's flags include `flag`.
@@ -161,6 +162,9 @@ mod tests {
         let mut state = State::new(1, true).unwrap();
         state.has_router = true;
         assert_eq!(of_node(&state, 0, 1024), ["--machine-memory=1KiB", GUEST_ROUTER]);
+
+        state.guest_proxy = Some("http://192.0.2.2".to_owned());
+        assert_eq!(proxy(&state), state.guest_proxy.as_deref());
 
         state.flags = [GUEST_ROUTER, GUEST_PROXY, url, "--guest-open", "10.0.0.0/8"].map(str::to_owned).to_vec();
         assert_eq!(of_node(&state, 0, 1024), [GUEST_ROUTER, "--guest-open=10.0.0.0/8", "--machine-memory=1KiB"]);

@@ -230,9 +230,13 @@ impl<'a> Nodes<'a> {
         } else if let Some(part) = given.and_then(|range| guests::part(range, index, self.state.nodes.len())) {
             command.env(GUEST_NETWORK_VARIABLE, part.to_string());
         }
+        // A later start without the variable must not let guests bypass the proxy.
+        if let Some(url) = std::env::var(GUEST_PROXY_VARIABLE).ok().filter(|_| self.state.has_router) {
+            self.state.guest_proxy = Some(url).filter(|url| !url.is_empty());
+        }
         if let Some(url) = flags::proxy(&self.state) {
             command.env(GUEST_PROXY_VARIABLE, url);
-        } else if self.state.is_offline {
+        } else if self.state.is_offline || self.state.has_router {
             command.env_remove(GUEST_PROXY_VARIABLE);
         }
 

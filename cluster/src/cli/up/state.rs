@@ -74,6 +74,9 @@ pub(super) struct State {
     /// Whether the nodes have `--guest-router`. Older files lack the field, so their clusters gain no network by an upgrade.
     #[serde(default)]
     pub(super) has_router: bool,
+    /// The last value of `FARFORK_GUEST_PROXY`, unless that was empty.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) guest_proxy: Option<String>,
     /// Whether `--no-guest-network` was given.
     #[serde(default)]
     pub(super) is_offline: bool,
@@ -112,6 +115,7 @@ impl State {
             flags: Vec::new(),
             guest_network: None,
             has_router: false,
+            guest_proxy: None,
             is_offline: false,
             namespaces: None,
             nodes: nodes.collect(),

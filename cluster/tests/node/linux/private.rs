@@ -225,5 +225,10 @@ fn run(node: &Node, line: &str) -> Value {
 
 /// Runs a command line that must fail, and returns the code of its error.
 fn refusal(node: &Node, line: &str) -> String {
-    node.cli(&words(&format!("{line} --output json"))).error_code()
+    let output = node.cli(&words(&format!("{line} --output json")));
+    assert_eq!(output.code, Some(4), "{output:?}");
+
+    // A command that takes several names lists its failures.
+    let printed = serde_json::from_str::<serde_json::Value>(&output.out).unwrap_or_default();
+    printed["failures"][0]["code"].as_str().map_or_else(|| output.error_code(), str::to_owned)
 }

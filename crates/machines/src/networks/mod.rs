@@ -210,7 +210,8 @@ impl Networks {
         let tenant = self.local.service().tenant_of(spec);
         let arrivals = spec.settings.continued().map_or(Arrivals::New(spec.count), Arrivals::of);
         let admission = Box::pin(self.admit(&tenant, spec.settings.networks(), arrivals)).await?;
-        spec.network |= admission.has_way_out;
+        // A machine from a backup may find another network under the same name, and must not gain a way out by that.
+        spec.network |= admission.has_way_out && spec.settings.continued().is_none();
         spec.settings.set_private_addresses(admission.addresses);
         spec.settings.reservation = Some(Arc::new(admission.reservation));
         Ok(())

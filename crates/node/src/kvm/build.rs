@@ -22,7 +22,7 @@ use vm::pool::Jailed;
 
 use super::errors::pool_error;
 use super::{KnownImage, KvmEngine};
-use crate::engine::{EngineError, ErrorKind, ImageFacts};
+use crate::engine::{EngineError, ErrorKind, ImageFacts, no_guest_network};
 use crate::guest::identity::{self, Fork};
 use crate::guest::start::Start;
 use crate::guest::template::{self, BuildSpec, Parent, Root, Stage};
@@ -64,7 +64,8 @@ impl KvmEngine {
 
         // Create the link first, so that a node without a guest network fails at once rather than after a half-minute
         // boot.
-        let plug = if spec.network { Some(self.network()?.connect(Some(&Rules::default()), None)?) } else { None };
+        let network = spec.network.then(|| self.network.as_ref().ok_or_else(no_guest_network)).transpose()?;
+        let plug = network.map(|network| network.connect(Some(&Rules::default()), None)).transpose()?;
         progress(Stage::Boot);
         let id = MachineId::from_uuid(Uuid::now_v7());
         let parent = self.pool.boot_linux(class, id, memory, Some(disk), start).map_err(pool_error)?;

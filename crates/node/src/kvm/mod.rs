@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
-use network::{GuestNetwork, Link, Membership, Rules};
+use network::{GuestNetwork, Link, Plug};
 use parking_lot::{Mutex, MutexGuard};
 use types::{CpuProfile, ImageId, MachineId, NodeId, PageIndex, Tenant};
 use vm::class::Devices;
@@ -224,8 +224,8 @@ impl Machines for KvmEngine {
         self.network.as_deref()
     }
 
-    fn plug(&self, machine: MachineId, rules: Option<&Rules>, membership: Option<Membership>) -> Result<Link, EngineError> {
-        self.plug_in(machine, rules, membership)
+    fn plug(&self, machine: MachineId, plug: Plug) -> Result<Link, EngineError> {
+        links::plug(&self.running(machine)?.jailed, plug)
     }
 
     fn set_running(&self, machine: MachineId, is_to_run: bool) -> Result<(), EngineError> {

@@ -5,11 +5,12 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use agent::sandbox::NAME_SERVER;
 use api::wire::{Effect, Event, History, Inheritance, Lifecycle};
-use network::{GuestId, Rules};
+use network::GuestId;
 use types::{ImageId, MachineId, Reason, Tenant};
 use uuid::Uuid;
 use vm::class::Devices;
 
+use super::links::Succession;
 use super::machines::Machines;
 use super::{OnDrop, Service};
 use crate::engine::{EngineError, ErrorKind};
@@ -20,6 +21,15 @@ use crate::lifecycle::{Step, transition};
 use crate::published::{Ports, Published};
 use crate::registry::{Machine, MachineGuard, Origin};
 use crate::settings::{MachineSettings, Record, lifetime};
+
+/// A machine that takes over the ID of another.
+struct Successor {
+    id: MachineId,
+    history: History,
+    /// The part of its worker's traffic that `history` has.
+    recorded: Arc<[Effect]>,
+    network: Succession,
+}
 
 impl Machines {
     /// Returns a machine's history, with the traffic that its worker has counted so far.
@@ -185,7 +195,9 @@ impl Service {
     /// # Errors
     /// [`NodeError`] if `successor` is not running.
     pub fn restore(&self, guard: &MachineGuard, old: &Record, successor: MachineId, history: History) -> Result<(), NodeError> {
-        self.rename(guard, old, None, successor, history, Arc::default()).inspect_err(|_| _ = self.discard(successor))
+        let rename =
+            |network| self.rename(guard, old, None, Successor { id: successor, history, recorded: Arc::default(), network });
+        self.machines.prepare_succession(old).and_then(rename).inspect_err(|_| _ = self.discard(successor))
     }
 
     fn replace(
@@ -201,11 +213,13 @@ impl Service {
         // Once the machine is killed, the loss of its successor would leave neither.
         self.machines.registry.hold_successor(successor)?;
         let _hold = OnDrop(|| self.machines.registry.release_successor(successor));
+        let record = old.record();
+        let network = self.machines.prepare_succession(&record)?;
 
         if self.leave(guard) == Some(Reason::Killed) && old.is_live() {
             return Err(NodeError::Ended { id: id.to_string(), reason: Reason::Killed, detail: "killed meanwhile".to_owned() });
         }
-        self.rename(guard, &old.record(), old.is_live().then_some(old), successor, history, recorded)
+        self.rename(guard, &record, old.is_live().then_some(old), Successor { id: successor, history, recorded, network })
     }
 
     /// Gives `successor` an unused ID and its terms. `live` is the entry that had them, if it was running until now.
@@ -214,10 +228,9 @@ impl Service {
         guard: &MachineGuard,
         old: &Record,
         live: Option<&Machine>,
-        successor: MachineId,
-        history: History,
-        recorded: Arc<[Effect]>,
+        successor: Successor,
     ) -> Result<(), NodeError> {
+        let Successor { id: successor, history, recorded, network } = successor;
         let id = old.id;
         let machines = &self.machines;
         let began = Instant::now();
@@ -256,15 +269,13 @@ impl Service {
             tracing::warn!(machine = %id, %error, "cannot publish ports again");
         }
         if machines.known(id).is_some_and(|machine| machine.class.devices() != Devices::None) {
-            let rules = old.terms.egress.as_ref().map(Rules::of).transpose()?.unwrap_or_default();
-            let rules = old.is_connected.then(|| machines.with_interception(rules, &old.tenant));
-
-            // The successor was forked outside the machine's private networks. Either way the CA is installed again, because the
-            // new identity would remove one that was installed for the successor's own ID.
-            let is_new_link = old.private_address.is_some();
-            if is_new_link {
-                link = machines.connect_network(id, rules.as_ref()).map_err(|error| machines.end_failed(id, error))?;
-            } else if let Some(rules) = &rules {
+            let is_new_link = network.plug.is_some();
+            if let Some(plug) = network.plug {
+                // This fails only if the worker has.
+                link = Some(self.engine.plug(id, plug).map_err(|error| machines.end_failed(id, error))?);
+            }
+            // The new identity would remove a CA that was installed for the successor's own ID.
+            if let Some(rules) = &network.rules {
                 machines.install_authority_early(id, rules);
             }
 

@@ -48,7 +48,7 @@ impl FirewallError {
     /// Returns a one-line hint on how to fix the error.
     #[must_use]
     pub fn remedy(&self) -> &'static str {
-        "if connections from guests time out, allow their traffic in the host's firewall (docs/guide/networks.md)"
+        "if connections from guests time out, allow their traffic in the host's firewall (docs/guide/taps.md)"
     }
 }
 
