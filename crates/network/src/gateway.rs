@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use ipnet::Ipv4Net;
@@ -81,6 +82,7 @@ struct Guest {
     /// The last name that has led to each address.
     names: Mutex<HashMap<Ipv4Addr, String>>,
     queries: Arc<Semaphore>,
+    has_sent: AtomicBool,
 }
 
 impl Gateway {
@@ -122,6 +124,12 @@ impl Gateway {
     #[must_use]
     pub fn name_of(&self, guest: GuestId, address: Ipv4Addr) -> Option<String> {
         self.guest(guest)?.names.lock().get(&address).cloned()
+    }
+
+    /// Returns whether a guest of the router has tried to open any flow.
+    #[must_use]
+    pub fn has_sent(&self, guest: GuestId) -> bool {
+        self.guest(guest).is_some_and(|guest| guest.has_sent.load(Ordering::Relaxed))
     }
 
     /// Checks that a guest may resolve a name.
@@ -179,6 +187,7 @@ impl Gateway {
             lists: Mutex::new(Arc::clone(&lists)),
             changing: Mutex::new(()),
             names: Mutex::default(),
+            has_sent: AtomicBool::new(false),
             queries: Arc::new(Semaphore::new(QUERIES_MAX)),
         });
 
@@ -235,7 +244,10 @@ impl Gateway {
 
     /// Decides a guest's flow.
     pub(crate) fn route(&self, guest: GuestId, protocol: Protocol, to: SocketAddrV4) -> Route {
-        let Some(lists) = self.lists(guest) else { return Route::Denied };
+        let Some(state) = self.guest(guest) else { return Route::Denied };
+        state.has_sent.store(true, Ordering::Relaxed);
+
+        let lists = Arc::clone(&state.lists.lock());
         if self.proxy.is_some() && BY_NAME.contains(to.ip()) && to.port() != dns::PORT {
             let is_allowed = protocol == Protocol::Tcp && matches!(self.target_of(guest, to), Some(Target::Name(..)));
             return if is_allowed { Route::Internet(to) } else { Route::Denied };

@@ -195,6 +195,37 @@ fn a_connected_fork_takes_a_spare_child_only_if_the_template_has_no_main_process
 }
 
 #[test]
+fn with_the_router_a_spare_child_has_its_link_unless_its_hooks_use_the_network() {
+    const HOOK: &str = "import socket, __main__ as farfork
+errors = []
+farfork.on_fork(lambda seed: errors.append(socket.socket().connect_ex(('169.254.0.1', 7))))";
+
+    let network = Network::new("linked", 1).unwrap();
+    if let Some(reason) = network.why_shared() {
+        return println!("SKIPPED: guests with a network, since there are no network namespaces here: {reason}");
+    }
+    let _listener = network.host(0).run_in(|| std::net::TcpListener::bind("127.0.0.1:7").unwrap());
+    let node = network.host(0).run_in(|| node(&["--guest-router", "--guest-open-host", "127.0.0.1:7"]));
+    provide(&node, PYTHON);
+
+    // The rules are those of the fork, and a fork without a network gets no link.
+    let connect = "__import__('socket').socket().connect_ex(('169.254.0.1', 7))";
+    for (flags, errno) in [(&["--network"][..], "0"), (&["--network", "--deny", "127.0.0.1"], "111"), (&[], "101")] {
+        let (child, _) = take_spare(&node, PYTHON, flags, Duration::ZERO);
+        assert_eq!(node.cli(&["eval", id(&child), connect]).out.trim(), errno, "{flags:?}");
+    }
+
+    let warm = format!("cat > /usr/lib/farfork/hook.py <<'END'\n{HOOK}\nEND");
+    let main = "--main=python3 /usr/lib/farfork/main.py hook";
+    node.json(&["template", "build", "hooked", "--rootfs=python", "--memory=128MiB", "--warm", &warm, main]);
+    for _ in 0..4 {
+        let child = node.json(&["fork", "hooked", "--network"])["children"][0].take();
+        assert_eq!(node.cli(&["eval", id(&child), "__import__('hook').errors"]).out.trim(), "[0]");
+        std::thread::sleep(Duration::from_millis(300));
+    }
+}
+
+#[test]
 fn more_than_four_templates_have_spare_children() {
     let node = node(&[]);
     provide(&node, BASE);

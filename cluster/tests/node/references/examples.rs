@@ -28,7 +28,7 @@ pub(super) const SETUP: [&str; 3] = [
 pub(super) const ASK: &str =
     "ask() { curl --silent --show-error --unix-socket /run/farfork/farfork.sock \"http://node$1\" \"${@:2}\" | jq; }";
 
-pub(super) const SECTIONS: [(&str, &[Example]); 13] = [
+pub(super) const SECTIONS: [(&str, &[Example]); 14] = [
     (
         "Machines",
         &[
@@ -163,6 +163,14 @@ pub(super) const SECTIONS: [(&str, &[Example]); 13] = [
             ),
             runs("volumes_import_volume", &["ask /v1/volumes/copy/archive --upload-file data.volume | jq .name"]),
             runs("volumes_remove", &["ask /v1/volumes/data -X DELETE | jq .name"]),
+        ],
+    ),
+    (
+        "Private networks",
+        &[
+            runs("networks_create", &["ask /v1/networks/backend -X PUT -d '{\"is_internal\": true}' | jq .is_internal"]),
+            runs("networks_list", &["ask /v1/networks | jq '.networks | map(.name)'"]),
+            runs("networks_remove", &["ask /v1/networks/backend -X DELETE | jq .name"]),
         ],
     ),
     (

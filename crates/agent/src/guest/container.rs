@@ -68,6 +68,7 @@ pub(super) fn prepare() -> io::Result<()> {
     optional("the process limit", setrlimit(Resource::Nproc, UNLIMITED).map_err(Into::into));
     let socket = rustix::net::socket(AddressFamily::INET, SocketType::DGRAM, None)?;
     optional("the loopback interface", crate::interface::set_up(&socket, "lo"));
+    super::identity::prepare_interface(&socket);
     optional("the hostname", etc::set_hostname(etc::TEMPLATE_HOSTNAME));
     optional("the DNS server", etc::add_name_server());
     Ok(())

@@ -3,6 +3,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -123,6 +124,14 @@ fn set_addresses(guest: &Guest, identity: &Identity) -> StepResult {
     let Some(address) = &identity.address else { return Ok(Some("no network was requested".to_owned())) };
     set_address(guest, address)?;
     Ok(None)
+}
+
+/// Opens the network interface, which has no address and no carrier yet. Otherwise each child with a network would allocate the
+/// card's buffers, and configure IPv6, which links do not carry.
+pub(super) fn prepare_interface(socket: &impl AsFd) {
+    // The kernel may lack IPv6, and the machine a card.
+    let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{INTERFACE}/disable_ipv6"), "1");
+    let _ = interface::set_up(socket, INTERFACE);
 }
 
 /// Sets the address and default route of the network interface.

@@ -33,6 +33,8 @@ pub struct SpareRequest {
     pub limit_bytes: Option<u64>,
     /// Whether the children get a network.
     pub is_connected: bool,
+    /// Whether they can get their link in advance: it leads to the router, and they need no CA.
+    pub is_linked_early: bool,
     /// This node, for the children's IDs.
     pub node: types::NodeId,
 }

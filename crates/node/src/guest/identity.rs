@@ -61,7 +61,7 @@ pub struct Readiness {
 
 impl Readiness {
     /// Whether a child like this one could have got its identity before its fork was requested. Programs in `fork.d` may depend
-    /// on the time of the request, and the hooks of a main process on the network, if the fork has one.
+    /// on the time of the request, and the hooks of a main process on the network, if it is connected only by the request.
     #[must_use]
     pub fn allows_spares(&self, is_connected: bool) -> bool {
         let needs_request = |step: &Step| {
@@ -115,7 +115,7 @@ impl Identified {
     /// Whether the child can serve a fork: see [`Readiness::allows_spares`].
     #[must_use]
     pub fn fits(&self, is_connected: bool) -> bool {
-        self.readiness.allows_spares(is_connected)
+        self.readiness.allows_spares(is_connected && self.link().is_none())
     }
 
     /// Sets the child's clock and addresses, and lets its processes run. `since` is the time of the fork call.

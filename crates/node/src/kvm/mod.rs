@@ -113,7 +113,7 @@ pub fn open(
     let spare_taps_max = crate::cores::scale(links::SPARE_TAPS_MAX);
     let network = network.guests.as_ref().map(|guests| GuestNetwork::open(guests, spare_taps_max)).transpose()?.map(Arc::new);
     let node = credentials.identity.node();
-    let spares = Spares::start(&pool, preparation.spare_children, network.clone().filter(|network| network.is_routed()))
+    let spares = Spares::start(&pool, preparation.spare_children, network.clone())
         .map_err(|error| host_error(format!("cannot start a thread: {error}"), "raise the thread limit (ulimit -u)"))?;
     state.lock().spares = Arc::clone(&spares);
     let engine = KvmEngine { node, pool, disks, saved, peers, state, pager, cache, maintenance, spares, hasher, network };

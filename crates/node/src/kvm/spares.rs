@@ -42,7 +42,6 @@ pub(super) struct Spare {
 pub(super) struct Spares {
     /// Maximum number of spare children of one image.
     count_max: u64,
-    /// The guest network, if its links are cheap enough to be made in advance.
     network: Option<Arc<GuestNetwork>>,
     table: Mutex<Table>,
     changed: Condvar,
@@ -59,7 +58,7 @@ struct Table {
     is_stopped: bool,
 }
 
-/// The spare children of one image. Dropping it kills them.
+/// The spare children of one image, either all with a link or all without. Dropping it kills them.
 struct Entry {
     /// The last fork, which the next one is expected to resemble.
     request: SpareRequest,
@@ -67,9 +66,6 @@ struct Entry {
     demand: Forecast,
     /// Number of children to keep ready.
     wanted: usize,
-    /// Whether new children get their link in advance. They can then serve only forks with a network, so the last two must have had
-    /// one.
-    connects: bool,
     image: Weak<Image>,
     ready: Vec<Spare>,
     preparing: Option<Arc<Jailed>>,
@@ -78,6 +74,10 @@ struct Entry {
 }
 
 impl Entry {
+    fn is_for(&self, request: &SpareRequest) -> bool {
+        self.request.image == request.image && self.request.is_linked_early == request.is_linked_early
+    }
+
     fn needs_more(&self) -> bool {
         self.failed.is_none() && self.ready.len() < self.wanted
     }
@@ -91,8 +91,8 @@ impl Drop for Entry {
 }
 
 impl Table {
-    fn entry(&mut self, image: ImageId) -> Option<&mut Entry> {
-        self.entries.iter_mut().find(|entry| entry.request.image == image)
+    fn entry(&mut self, request: &SpareRequest) -> Option<&mut Entry> {
+        self.entries.iter_mut().find(|entry| entry.is_for(request))
     }
 }
 
@@ -127,9 +127,8 @@ impl Spares {
         let (mut table, now) = (self.table.lock(), Instant::now());
         let is_steady = table.entries.last().is_some_and(|last| now < last.forked + STEADY_INTERVAL);
         table.steady_until = is_steady.then(|| now + STEADY_INTERVAL);
-        let old = table.entries.extract_if(.., |entry| entry.request.image == request.image).next();
+        let old = table.entries.extract_if(.., |entry| entry.is_for(request)).next();
         let is_alike = |old: &Entry| old.request.limit_bytes == request.limit_bytes && old.image.as_ptr() == Arc::as_ptr(image);
-        let connects = request.is_connected && old.as_ref().is_some_and(|old| old.request.is_connected);
         let mut entry = old.filter(is_alike).unwrap_or_else(|| {
             let image = Arc::downgrade(image);
             Entry {
@@ -137,7 +136,6 @@ impl Spares {
                 forked: now,
                 demand: Forecast::new(RETENTION),
                 wanted: 0,
-                connects,
                 image,
                 ready: Vec::new(),
                 preparing: None,
@@ -152,7 +150,6 @@ impl Spares {
             table.entries.remove(0);
         }
         (entry.request, entry.forked, table.last_fork) = (*request, now, Some(now));
-        entry.connects = connects;
         entry.demand.note(now, u32::try_from(request.count).unwrap_or(u32::MAX));
         entry.wanted = usize::try_from(self.count_max.min(entry.demand.wanted(now, 1).into())).unwrap_or(usize::MAX);
         entry.failed.take_if(|failed| failed.elapsed() >= RETRY_DELAY);
@@ -163,12 +160,11 @@ impl Spares {
     /// Takes as many children as `request` asks for, or none.
     pub(super) fn take(&self, request: &SpareRequest) -> Vec<Spare> {
         let mut table = self.table.lock();
-        let Some(entry) = table.entry(request.image).filter(|entry| entry.request.limit_bytes == request.limit_bytes) else {
+        let Some(entry) = table.entry(request).filter(|entry| entry.request.limit_bytes == request.limit_bytes) else {
             return Vec::new();
         };
         // A new fork takes milliseconds longer, while translating the code that a spare child lacks may take seconds.
         entry.ready.retain(|spare| spare.jailed.ended().is_none() && !spare.jailed.has_outdated_code());
-        entry.ready.retain(|spare| request.is_connected || spare.identified.link().is_none());
         let count = usize::try_from(request.count).unwrap_or(usize::MAX);
         if entry.ready.len() < count || !entry.ready.iter().all(|spare| spare.identified.fits(request.is_connected)) {
             return Vec::new();
@@ -195,7 +191,7 @@ impl Spares {
 
     /// Kills the spare children of an image.
     pub(super) fn remove(&self, image: ImageId) {
-        let removed = self.table.lock().entries.extract_if(.., |entry| entry.request.image == image).next();
+        let removed: Vec<Entry> = self.table.lock().entries.extract_if(.., |entry| entry.request.image == image).collect();
         drop(removed);
     }
 
@@ -228,7 +224,7 @@ impl Spares {
         let prepared = self.prepare(pool, request, image, warms_up);
         let mut table = self.table.lock();
         // The entry may have been removed or replaced meanwhile.
-        let Some(entry) = table.entry(request.image).filter(|entry| entry.request.limit_bytes == request.limit_bytes) else {
+        let Some(entry) = table.entry(request).filter(|entry| entry.request.limit_bytes == request.limit_bytes) else {
             return;
         };
         let is_wanted = entry.preparing.take().is_some();
@@ -257,21 +253,30 @@ impl Spares {
         let forked = pool.fork(&open, &[id], ForkOptions { limit_bytes: request.limit_bytes, ..ForkOptions::default() }).pop();
         drop(open);
         let jailed = Arc::new(forked.expect("fork returns one result per ID").map_err(|error| error.to_string())?.0);
-        let connects = match self.table.lock().entry(request.image).filter(|entry| entry.image.ptr_eq(image)) {
-            Some(entry) => {
-                entry.preparing = Some(Arc::clone(&jailed));
-                entry.connects
-            }
+        match self.table.lock().entry(request).filter(|entry| entry.image.ptr_eq(image)) {
+            Some(entry) => entry.preparing = Some(Arc::clone(&jailed)),
             None => return Ok(None),
-        };
+        }
 
         // The child gets its rules when it is taken.
         let connect = |network: &Arc<GuestNetwork>| links::plug(&jailed, network.connect(Some(&Rules::deny_all()), None)?);
-        let link = self.network.as_ref().filter(|_| connects).map(connect).transpose().map_err(|error| error.to_string())?;
+        let link = self
+            .network
+            .as_ref()
+            .filter(|_| request.is_linked_early)
+            .map(connect)
+            .transpose()
+            .map_err(|error| error.to_string())?;
         let identified =
             Identified::new(&|| jailed.connect(PORT).ok(), id, link, warms_up).map_err(|error| error.to_string())?;
         let identified = identified.ok_or("the guest's agent is too old")?;
         jailed.suspend().map_err(|error| error.to_string())?;
+
+        // Hooks that use the network must run under the rules of their fork.
+        let gateway = self.network.as_ref().and_then(|network| network.gateway());
+        if gateway.zip(link.and_then(|link| link.guest)).is_some_and(|(gateway, guest)| gateway.has_sent(guest)) {
+            return Err("its hooks use the network".to_owned());
+        }
         match jailed.private_bytes().map_err(|error| error.to_string())? {
             ..=PRIVATE_BYTES_MAX => Ok(Some(Spare { jailed, identified })),
             bytes => Err(format!("it has {bytes} bytes of private memory")),

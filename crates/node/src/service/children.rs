@@ -24,7 +24,7 @@ use crate::metrics;
 use crate::published::{Ports, Published};
 use crate::registry::{Image, Machine, Origin};
 use crate::settings::{MachineSettings, generate_secret};
-use network::Rules;
+use network::{GuestNetwork, Rules};
 
 /// Timeout for another handshake with an agent that is already known to be running.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -52,12 +52,15 @@ impl Machines {
             && spec.settings.terms.volumes.is_empty()
             && !is_member
             && !spec.settings.is_inspection();
+        let is_routed = self.engine.guest_network().is_some_and(GuestNetwork::is_routed);
+        let is_linked_early = is_routed && rules.as_ref().is_some_and(|rules| rules.interception().is_none());
         let node = *self.node.lock();
         let spares = (has_agent && !is_resume && !spec.settings.purpose.is_task() && is_plain).then_some(SpareRequest {
             image: image.facts.id,
             count: spec.count,
             limit_bytes: spec.limit_bytes,
             is_connected,
+            is_linked_early,
             node,
         });
         let mut running = match &spares {
@@ -121,7 +124,7 @@ impl Machines {
         }
         let machines: Vec<Machine> = running.iter().filter_map(|id| self.known(*id)).collect();
         if let Some((request, readiness)) = spares.zip(machines.first().and_then(|machine| machine.readiness.as_ref()))
-            && readiness.allows_spares(is_connected)
+            && readiness.allows_spares(is_connected && !is_linked_early)
             // The next check of the memory would kill them.
             && !self.memory_use().is_tight()
         {
