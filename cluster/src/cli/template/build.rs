@@ -70,9 +70,9 @@ Examples:
   farfork build -t app -f docker/Dockerfile --target test --ram 2GiB ."
 )]
 pub struct DockerfileArguments {
-    /// Name of the template
+    /// Name of the template [default: the name of the context directory, in lower case]
     #[arg(short, long, value_name = "NAME", value_parser = tag)]
-    tag: String,
+    tag: Option<String>,
     #[command(flatten)]
     build: Build,
 }
@@ -96,7 +96,8 @@ impl Arguments {
 
 impl DockerfileArguments {
     pub(in crate::cli) async fn run(self, context: &Context) -> Result<ExitCode, CliError> {
-        Build { name: self.tag, ..self.build }.run(context).await.map(|()| ExitCode::SUCCESS)
+        let name = self.tag.map_or_else(|| self.build.dockerfile.name_of_context(), Ok)?;
+        Build { name, ..self.build }.run(context).await.map(|()| ExitCode::SUCCESS)
     }
 }
 

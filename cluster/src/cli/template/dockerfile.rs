@@ -55,6 +55,21 @@ impl Arguments {
         self.build_context.is_some() || self.file.is_some()
     }
 
+    /// Returns the name of the context directory, as the name of a template.
+    pub(super) fn name_of_context(&self) -> Result<String, CliError> {
+        let directory = self.build_context.as_deref().unwrap_or(Path::new("."));
+        let whole = directory.canonicalize().map_err(|source| CliError::Input { file: directory.to_owned(), source })?;
+        let name = whole.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+
+        match types::Name::parse(&name) {
+            Ok(_) => Ok(name),
+            Err(error) => Err(CliError::Usage {
+                message: format!("the template cannot be named after the directory {}: {error}", whole.display()),
+                remedy: "give it a name with -t NAME".to_owned(),
+            }),
+        }
+    }
+
     /// Returns the request, and the archive of the files that the Dockerfile uses.
     pub(super) async fn read(self) -> Result<(ClusterBuildRequest, File), CliError> {
         let Self { build_context, file, target, build_arg, secret, pull, no_cache } = self;

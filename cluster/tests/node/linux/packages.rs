@@ -97,8 +97,8 @@ fn real_ordinary_user_builds_a_dockerfile_that_installs_a_package() {
 
     let local = Local { world: &world, program: world.unprivileged_program() };
     local.run(&["up", "--nodes", "1", "--cpu", "soft"]);
-    local.run(&["build", "-t", "app", "--ram", "128MiB", "."]);
-    assert_eq!(local.run(&["fork", "app", "--", "greeting"]).out.trim(), "installed");
+    local.run(&["build", "--ram", "128MiB", "."]);
+    assert_eq!(local.run(&["fork", "context", "--", "greeting"]).out.trim(), "installed");
 }
 
 #[test]
