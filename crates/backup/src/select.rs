@@ -4,7 +4,7 @@
 //! |---|---|
 //! | a build, a snapshot or one of their tags | all names of the image |
 //! | a machine | its checkpoints, and the volumes that it writes to |
-//! | a paused machine or a checkpoint | the bases of its diffs, the tenant's claims, and the CA that its guest trusts |
+//! | a paused machine or a checkpoint | the bases of its diffs, its private networks, the tenant's claims, and the CA that its guest trusts |
 //! | a secret | that CA |
 
 use std::collections::{BTreeSet, HashSet};
@@ -13,6 +13,8 @@ use api::ShortId;
 use api::rules::machine_name;
 use api::wire::{BackupProblem, History};
 use control::catalog;
+use machines::checkpoints::decode_record;
+use machines::networks::record_key;
 use node::settings::{Record as MachineRecord, generate_secret};
 use storage::import::VolumeRecord;
 use types::{Digest, FullName, Tenant};
@@ -48,6 +50,8 @@ struct Needs {
     bases: HashSet<String>,
     /// Names of volumes.
     volumes: HashSet<String>,
+    /// Keys of the records of private networks.
+    networks: HashSet<(Tenant, String)>,
     authorities: HashSet<Tenant>,
     claims: HashSet<Tenant>,
 }
@@ -156,15 +160,25 @@ impl Needs {
                 let Ok(record) = serde_json::from_str::<MachineRecord>(text.expose()) else { return };
                 let written = record.written_versions.keys().filter_map(|name| FullName::parse_of(name, tenant).ok());
                 self.volumes.extend(written.map(|name| name.to_string()));
+                self.add_networks(tenant, &record);
                 record.history
             }
-            Record::Checkpoint(_, checkpoint) => serde_json::from_str(checkpoint.history.expose()).ok().flatten(),
+            Record::Checkpoint(_, checkpoint) => {
+                if let Some(record) = decode_record(&checkpoint.history) {
+                    self.add_networks(tenant, &record);
+                }
+                serde_json::from_str(checkpoint.history.expose()).ok().flatten()
+            }
             _ => return,
         };
 
         self.authorities.insert(tenant.clone());
         self.claims.insert(tenant.clone());
         self.bases.extend(history.iter().flat_map(|history| node::history::bases(tenant, history)).map(|id| id.to_string()));
+    }
+
+    fn add_networks(&mut self, tenant: &Tenant, machine: &MachineRecord) {
+        self.networks.extend(machine.terms.networks.iter().map(|join| (tenant.clone(), record_key(&join.name))));
     }
 
     fn includes(&self, Object { item, record }: &Object) -> bool {
@@ -177,6 +191,7 @@ impl Needs {
             Record::Checkpoint(..) => self.bases.contains(&item.name),
             Record::SecretsAuthority { .. } => self.authorities.contains(tenant),
             Record::Claims(_) => self.claims.contains(tenant),
+            Record::Value(key, _) => self.networks.contains(&(tenant.clone(), key.clone())),
             _ => false,
         }
     }
@@ -221,10 +236,10 @@ mod tests {
     use crate::manifest::Machine;
 
     #[test]
-    fn paused_writer_brings_its_volume_along() {
+    fn paused_machine_brings_its_volume_and_its_network_along() {
         let id = MachineId::from_uuid(Uuid::from_u128(0xaaaa));
         let record = serde_json::json!({
-            "id": id, "tenant": "default", "terms": {}, "secret": "", "created_unix_ms": 0, "memory_bytes": 0, "vcpus": 1,
+            "id": id, "tenant": "default", "terms": { "networks": [{ "name": "back" }] }, "secret": "", "created_unix_ms": 0, "memory_bytes": 0, "vcpus": 1,
             "is_connected": false, "written_versions": { "data": Digest::of(b"version") },
         });
         let object = |kind, name: String, record| Object {
@@ -236,11 +251,12 @@ mod tests {
             object(Kind::Volume, name.to_owned(), Record::Volume(FullName::parse(name).unwrap().name, record))
         };
         let machine = object(Kind::Paused, id.to_string(), Record::Paused(id, record.to_string().into()));
-        let objects = vec![volume("other"), volume("data"), machine];
+        let network = |name| object(Kind::Record, record_key(name), Record::Value(record_key(name), String::new().into()));
+        let objects = vec![volume("other"), volume("data"), network("back"), machine, network("other")];
 
         let filter = Filter { tenant: None, only: &[id.to_string()], machines: &Machines::new() };
         let selection = filter.select(objects.clone(), Vec::new()).unwrap();
-        assert_eq!(selection.objects, objects[1..]);
+        assert_eq!(selection.objects, objects[1..4]);
         assert!(selection.is_required(&objects[1].item) && !selection.is_required(&objects[0].item));
     }
 

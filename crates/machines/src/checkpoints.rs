@@ -55,8 +55,13 @@ fn encode(history: &History, record: Option<&Record>) -> Secret {
 
 /// Returns the record of a checkpoint's machine. Older versions saved none, and tasks and temporary machines have none.
 pub(crate) fn record_in(state: &State, id: Uuid) -> Option<Record> {
-    let text = state.histories.checkpoints.get(&id)?.history.expose();
-    serde_json::from_str::<WithRecord>(text).ok().map(|decoded| decoded.record)
+    decode_record(&state.histories.checkpoints.get(&id)?.history)
+}
+
+/// Returns the machine's record in the encoded history of a checkpoint, if it has one.
+#[must_use]
+pub fn decode_record(history: &Secret) -> Option<Record> {
+    serde_json::from_str::<WithRecord>(history.expose()).ok().map(|decoded| decoded.record)
 }
 
 /// Returns the checkpoints that were made of a machine, oldest first.

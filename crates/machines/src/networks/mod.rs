@@ -22,8 +22,8 @@ use api::wire::{CreateNetworkRequest, Network, NetworkJoin, NetworkMember, Netwo
 use api::{Caller, ErrorCode};
 use control::State;
 use control::command::{Command, Refusal};
-use control::state::RecordChange;
 use control::state::format::WITH_KEY_REMOVAL;
+use control::state::{Life, RecordChange};
 use membership::placing::{check_format, name_of};
 use membership::{ClusterError, LocalNode, OperationError};
 use node::NodeError;
@@ -47,6 +47,14 @@ pub(crate) const CONTENTION_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Maximum number of a tenant's members on one node and among its paused machines. It is half of the private addresses.
 const MEMBERS_MAX: usize = 32_000;
+/// Maximum length of a label in a DNS name.
+const LABEL_BYTES_MAX: usize = 63;
+
+/// Returns the key of a network among its tenant's records.
+#[must_use]
+pub fn record_key(network: &str) -> String {
+    format!("{KEY_PREFIX}{network}")
+}
 
 /// The value of a network's record, as JSON.
 #[derive(Serialize, Deserialize)]
@@ -106,6 +114,10 @@ impl Networks {
         request: CreateNetworkRequest,
     ) -> Result<Network, OperationError> {
         let name = parse_name(caller, given)?;
+        if name.name.as_str().split('.').any(|label| label.len() > LABEL_BYTES_MAX) {
+            let message = format!("the name of network {name} is too long for DNS");
+            return Err(OperationError::new(ErrorCode::BadRequest, message, "use at most 63 characters"));
+        }
         check_upgraded(&*self.local.member()?.read().await?)?;
 
         let stored = Stored { is_internal: request.is_internal, created_unix_ms: unix_ms(std::time::SystemTime::now()) };
@@ -180,7 +192,7 @@ impl Networks {
     }
 
     /// Returns the node on which a member of these networks must run, if others have already chosen one. The result is only a
-    /// hint: that node decides. `machine` does not count.
+    /// hint: that node decides. `machine` does not count. Fails if the members' node accepts no new machines.
     pub(crate) async fn home(
         &self,
         tenant: &Tenant,
@@ -192,12 +204,27 @@ impl Networks {
         }
         let request = NetworkRequest::of(tenant, joins);
         if self.surveyor.uses_here(&request).holds(&request, machine) {
-            return Ok(Some(self.local.id()));
+            return self.check_home_is_open(self.local.id()).await.map(Some);
         }
 
         let survey = self.surveyor.survey(&request).await?;
-        let with_members = survey.running_members(machine).map(|(node, _)| node).min();
-        Ok(with_members.or_else(|| survey.nodes_with(Purpose::Start).min()))
+        match survey.running_members(machine).map(|(node, _)| node).min() {
+            Some(node) => self.check_home_is_open(node).await.map(Some),
+            None => Ok(survey.nodes_with(Purpose::Start).min()),
+        }
+    }
+
+    async fn check_home_is_open(&self, node: NodeId) -> Result<NodeId, OperationError> {
+        let is_closed = |state: &State| state.nodes.get(&node).is_some_and(|node| node.life != Life::Lost && !node.is_open());
+        // The node may just have been opened, so a stale state is not enough for a refusal.
+        if !is_closed(&self.local.stale_state()) || !is_closed(&*self.local.member()?.read().await?) {
+            return Ok(node);
+        }
+
+        let name = name_of(&self.local.stale_state(), node);
+        let message = format!("the other members of the private network run on node {name}, which is not accepting new work");
+        let remedy = "undrain or uncordon it, or pause all members and resume them on another node";
+        Err(OperationError::new(ErrorCode::Refused, message, remedy))
     }
 
     /// Checks that the children of a fork may run on this node, and completes the fork with their addresses, their way out and a
@@ -238,7 +265,7 @@ impl Networks {
             return Ok(());
         };
 
-        let message = format!("cannot move machine {id}: it shares the network {network} with other running machines");
+        let message = format!("machine {id} shares the network {network} with other running machines");
         let remedy = "pause all members; then resume one of them on the other node, and the others will follow it";
         Err(OperationError::new(ErrorCode::NetworkElsewhere, message, remedy))
     }
@@ -302,7 +329,7 @@ impl Networks {
     /// Replaces a network's record. Returns `false` if it does not have the value `old`.
     async fn change_record(&self, name: &FullName, old: Option<&Secret>, new: Option<Secret>) -> Result<bool, OperationError> {
         let old = old.map(|value| Digest::of(value.expose().as_bytes()));
-        let change = RecordChange { key: format!("{KEY_PREFIX}{}", name.name), old, new };
+        let change = RecordChange { key: record_key(name.name.as_str()), old, new };
         match self.local.member()?.propose(None, Command::Records(name.tenant.clone(), vec![change])).await {
             Err(ClusterError::Refused(Refusal::RecordChanged)) => Ok(false),
             outcome => Ok(outcome.map(|_| true)?),
@@ -384,7 +411,7 @@ fn check_upgraded(state: &State) -> Result<(), ClusterError> {
 }
 
 fn find<'a>(state: &'a State, tenant: &Tenant, name: &str) -> Result<(&'a Secret, Stored), OperationError> {
-    let value = state.records.values.get(&(tenant.clone(), format!("{KEY_PREFIX}{name}")));
+    let value = state.records.values.get(&(tenant.clone(), record_key(name)));
     value.and_then(|value| Some((&**value, decode(value)?))).ok_or_else(|| unknown(tenant, name))
 }
 
