@@ -35,7 +35,7 @@ pub use ipnet::Ipv4Net;
 pub use link::{GuestId, Link, Membership, Plug, random_private_address};
 pub use links::{GuestNetwork, GuestSettings};
 pub use nat::{NatError, firewall, networks_in_use, remove_abandoned};
-pub use policy::{HostService, PolicySettings};
+pub use policy::{HostService, LOOPBACK_NAME, PolicySettings};
 pub use proxy::HttpProxy;
 pub use range::{GuestRange, GuestRangeError, TAP_PREFIX};
 pub use router::protocol::Attachment;

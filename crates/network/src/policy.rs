@@ -29,9 +29,10 @@ pub(crate) const CLOSED: [Ipv4Net; 11] = [
 pub(crate) const PROXIED: Ipv4Net = range([169, 254, 64, 0], 18);
 /// The addresses that stand for the names that are left to the operator's proxy.
 pub(crate) const BY_NAME: Ipv4Net = range([169, 254, 192, 0], 18);
-/// The address and the name at which guests reach the host's loopback, if the operator has opened it.
+/// The address at which guests reach the host's loopback, if the operator has opened it.
 pub(crate) const LOOPBACK_ALIAS: Ipv4Addr = Ipv4Addr::new(169, 254, 0, 1);
-pub(crate) const LOOPBACK_NAME: &str = "host.farfork.internal";
+/// The name at which guests reach the host's loopback.
+pub const LOOPBACK_NAME: &str = "host.farfork.internal";
 /// The port of the name server's address that serves claims.
 pub(crate) const CLAIMS_PORT: u16 = 80;
 

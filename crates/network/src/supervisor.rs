@@ -357,38 +357,64 @@ mod tests {
     use crate::policy::Policy;
     use crate::{PolicySettings, Rules};
 
+    const LINK: LinkId = LinkId(0);
+
+    /// Returns a supervisor of one link, and the messages for its router.
+    fn supervisor_with(rules: &Rules) -> (Arc<Supervisor>, Arc<Gateway>, mpsc::Receiver<Outgoing>) {
+        let gateway = Gateway::new(Policy { settings: PolicySettings::default(), taps: None }, None, None);
+        gateway.add(GuestId::Routed(LINK), rules).unwrap();
+        let supervisor = Supervisor::new(Some(Arc::clone(&gateway)));
+
+        let settings = LinkSettings { address: GUEST, gateway: GATEWAY, exit: Exit::Sockets, networks: Vec::new() };
+        let (outbox, queue) = mpsc::channel();
+        let control = Arc::new(std::os::unix::net::UnixDatagram::unbound().unwrap().into());
+        let mut state = supervisor.state.lock();
+        state.session = Some(Session { control, outbox });
+        state.links.insert(LINK, RoutedLink { settings, descriptors: Arc::default(), flows: BTreeMap::new() });
+        drop(state);
+
+        (supervisor, gateway, queue)
+    }
+
+    fn tcp_to(destination: &str) -> FlowKey {
+        FlowKey { guest_port: 1, protocol: Protocol::Tcp, destination: destination.parse().unwrap() }
+    }
+
     #[test]
     fn new_rules_reset_a_connection_to_a_name_server_that_they_no_longer_name() {
         // The runtime never runs, so no flow is opened.
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let _runtime = runtime.enter();
-        let gateway = Gateway::new(Policy { settings: PolicySettings::default(), taps: None }, None, None);
-        let supervisor = Supervisor::new(Some(Arc::clone(&gateway)));
-
-        let link = LinkId(0);
-        let settings = LinkSettings { address: GUEST, gateway: GATEWAY, exit: Exit::Sockets, networks: Vec::new() };
-        let (outbox, queue) = mpsc::channel();
-        let control = Arc::new(std::os::unix::net::UnixDatagram::unbound().unwrap().into());
-        supervisor.state.lock().session = Some(Session { control, outbox });
-        supervisor
-            .state
-            .lock()
-            .links
-            .insert(link, RoutedLink { settings, descriptors: Arc::default(), flows: BTreeMap::new() });
-
         let allowed = Egress { allow: vec!["203.0.113.1".to_owned()], ..Egress::default() };
-        gateway.add(GuestId::Routed(link), &Rules::of(&allowed).unwrap()).unwrap();
-        let key = |to: &str| FlowKey { guest_port: 1, protocol: Protocol::Tcp, destination: to.parse().unwrap() };
-        supervisor.open(FlowId { link, serial: 2 }, key("203.0.113.1:53"));
-        supervisor.open(FlowId { link, serial: 3 }, key("169.254.0.53:53"));
+        let (supervisor, gateway, queue) = supervisor_with(&Rules::of(&allowed).unwrap());
 
-        gateway.set(GuestId::Routed(link), &Rules::deny_all()).unwrap();
+        supervisor.open(FlowId { link: LINK, serial: 2 }, tcp_to("203.0.113.1:53"));
+        supervisor.open(FlowId { link: LINK, serial: 3 }, tcp_to("169.254.0.53:53"));
+
+        gateway.set(GuestId::Routed(LINK), &Rules::deny_all()).unwrap();
         let reader = std::thread::spawn(move || {
             let message = |outgoing| if let Outgoing::Message(message, _) = outgoing { Some(message) } else { None };
             queue.into_iter().map_while(message).collect::<Vec<_>>()
         });
-        supervisor.apply_rules(link);
+        supervisor.apply_rules(LINK);
         supervisor.state.lock().session = None;
-        assert_eq!(reader.join().unwrap(), [ToRouter::Reset(FlowId { link, serial: 2 }, key("203.0.113.1:53"))]);
+        assert_eq!(reader.join().unwrap(), [ToRouter::Reset(FlowId { link: LINK, serial: 2 }, tcp_to("203.0.113.1:53"))]);
+    }
+
+    #[tokio::test]
+    async fn service_of_a_flow_ends_with_the_flow() {
+        let (supervisor, _, queue) = supervisor_with(&Rules::default());
+        let id = FlowId { link: LINK, serial: 2 };
+
+        supervisor.open(id, tcp_to("169.254.0.53:53"));
+        tokio::task::yield_now().await;
+        let Ok(Outgoing::Message(ToRouter::Opened(_), sockets)) = queue.try_recv() else { panic!("the flow was not opened") };
+        let read = || rustix::net::recv(&sockets[0], &mut [0; 1], rustix::net::RecvFlags::DONTWAIT).map(|(bytes, _)| bytes);
+        assert_eq!(read(), Err(rustix::io::Errno::AGAIN));
+
+        // The router keeps its end open.
+        supervisor.state.lock().remove_flow(id);
+        tokio::task::yield_now().await;
+        assert_eq!(read(), Ok(0));
     }
 }

@@ -289,6 +289,8 @@ fn check_volumes(Terms { volumes, at_end, .. }: &Terms) -> Result<(), NodeError>
 }
 
 fn check_networks(joins: &[NetworkJoin]) -> Result<(), NodeError> {
+    const RESERVED_ALIASES: [&str; 2] = ["localhost", network::LOOPBACK_NAME];
+
     let is_alias = |alias: &String| {
         let is_plain =
             network::host_pattern(alias).is_ok_and(|name| name.eq_ignore_ascii_case(alias) && !name.starts_with('*'));
@@ -303,7 +305,12 @@ fn check_networks(joins: &[NetworkJoin]) -> Result<(), NodeError> {
         } else if join.aliases.len() > ALIASES_MAX {
             ("a machine has at most 16 aliases", "use fewer aliases")
         } else if !join.aliases.iter().all(is_alias) {
-            ("an alias is not a host name", "use letters, digits, `-`, `_` and `.`, with at most 63 between two dots")
+            (
+                "an alias is not a host name",
+                "use at least one letter, digits, `-`, `_` and `.`, with at most 63 between two dots",
+            )
+        } else if join.aliases.iter().any(|alias| RESERVED_ALIASES.iter().any(|name| alias.eq_ignore_ascii_case(name))) {
+            ("an alias is the name of a loopback", "choose another alias")
         } else {
             FullName::parse(&join.name)?;
             continue;

@@ -260,7 +260,7 @@ fn empty_tree_does_not_panic() {
     };
     let report = report(&host);
     assert_eq!(report.status, Status::Fail);
-    for item in report.items.iter().filter(|item| !matches!(item.id, "nofile" | "firewall" | "arp" | "conntrack")) {
+    for item in report.items.iter().filter(|item| !matches!(item.id, "nofile" | "firewall" | "arp" | "conntrack" | "ping")) {
         assert_ne!(item.status, Status::Ok, "{item:?}");
         assert!(item.remedy.is_some());
     }

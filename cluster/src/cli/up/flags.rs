@@ -14,6 +14,7 @@ pub(super) const GUEST_NETWORK: &str = "--guest-network";
 pub(super) const GUEST_NAT: &str = "--guest-nat";
 pub(super) const GUEST_ROUTER: &str = "--guest-router";
 pub(super) const GUEST_PROXY: &str = "--guest-proxy";
+const GUEST_PROXY_BY_NAME: &str = "--guest-proxy-by-name";
 
 /// Returns the flags of node `index`: the user's, and defaults for those that the user has not given. `memory_bytes` is the
 /// memory for the machines of all nodes.
@@ -58,6 +59,20 @@ pub(super) fn of_node(state: &State, index: usize, memory_bytes: u64) -> Vec<Str
 pub(super) fn proxy(state: &State) -> Option<&str> {
     let from_flag = effective(state).into_iter().rfind(|(name, _)| *name == GUEST_PROXY).and_then(|(_, value)| value);
     from_flag.or(state.guest_proxy.as_deref().filter(|_| state.has_router))
+}
+
+/// Records the value of the proxy's variable, so that a later start without it does not let guests bypass the proxy. An empty
+/// value drops the proxy, and the flag that needs one.
+pub(super) fn record_proxy(state: &mut State, url: String) {
+    if !state.has_router {
+        return;
+    }
+
+    let had_proxy = state.guest_proxy.is_some();
+    state.guest_proxy = Some(url).filter(|url| !url.is_empty());
+    if had_proxy && proxy(state).is_none() {
+        state.flags.retain(|flag| flag != GUEST_PROXY_BY_NAME);
+    }
 }
 
 /// Returns whether the user's flags include `flag`.
@@ -174,5 +189,17 @@ mod tests {
         state.is_offline = true;
         assert_eq!(of_node(&state, 0, 1024), ["--machine-memory=1KiB"]);
         assert_eq!(proxy(&state), None);
+    }
+
+    #[test]
+    fn empty_variable_drops_the_proxy_and_the_flag_that_needs_it() {
+        let mut state = State::new(1, true).unwrap();
+        state.has_router = true;
+        state.flags = vec![GUEST_PROXY_BY_NAME.to_owned()];
+
+        record_proxy(&mut state, "http://192.0.2.2".to_owned());
+        assert_eq!((proxy(&state), state.flags.len()), (Some("http://192.0.2.2"), 1));
+        record_proxy(&mut state, String::new());
+        assert_eq!((proxy(&state), state.flags.len()), (None, 0));
     }
 }

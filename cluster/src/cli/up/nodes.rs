@@ -74,6 +74,9 @@ impl<'a> Nodes<'a> {
         let progress = Progress::start(format!("{count} nodes: network"));
         if self.state.running()? == 0 {
             self.choose_guest_network();
+            if let Ok(url) = std::env::var(GUEST_PROXY_VARIABLE) {
+                flags::record_proxy(&mut self.state, url);
+            }
         }
         if !self.state.is_isolated {
             self.replace_taken_ports()?;
@@ -229,10 +232,6 @@ impl<'a> Nodes<'a> {
             command.env_remove(GUEST_NETWORK_VARIABLE);
         } else if let Some(part) = given.and_then(|range| guests::part(range, index, self.state.nodes.len())) {
             command.env(GUEST_NETWORK_VARIABLE, part.to_string());
-        }
-        // A later start without the variable must not let guests bypass the proxy.
-        if let Some(url) = std::env::var(GUEST_PROXY_VARIABLE).ok().filter(|_| self.state.has_router) {
-            self.state.guest_proxy = Some(url).filter(|url| !url.is_empty());
         }
         if let Some(url) = flags::proxy(&self.state) {
             command.env(GUEST_PROXY_VARIABLE, url);

@@ -1,16 +1,15 @@
 //! The policy for guests' traffic, which is the same with taps and with the router.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
+use super::PYTHON;
 use super::network::gateway;
 use super::world::{
-    ALL_PROTOCOLS, CLOSED, ECHO_PORT, Guest, NAMED, OPENED, PRIVATE, PUBLIC, Protocol, TCP_AND_UDP, Uplink, World, echo_server,
+    ALL_PROTOCOLS, CLOSED, E2B, E2bClient, ECHO_PORT, Guest, NAMED, OPENED, PRIVATE, PUBLIC, Protocol, TCP_AND_UDP, Uplink,
+    World, echo_server,
 };
-use super::{GUEST_TIMEOUT, PYTHON};
 use crate::support::eventually;
 
 /// The node's address, which is also in a range of `--guest-open`.
@@ -26,7 +25,6 @@ const LOOPBACK: &str = "169.254.0.1";
 const LOOPBACK_NAME: &str = "host.farfork.internal";
 /// The only port that is opened at [`HOST`] and on the loopback.
 const OPENED_PORT: u16 = 8;
-const E2B: &str = "127.0.0.1:3000";
 /// The response code of a DNS query that the policy forbids.
 const REFUSED: &str = "5";
 
@@ -205,29 +203,16 @@ fn assert_rate_is_limited(world: &World) {
 /// Only E2B's API changes the rules of a running machine.
 fn assert_new_rules_cut_a_connection(world: &World) {
     let node = world.node();
-    let key = node.cli(&["user", "add", "sdk", "--e2b", "--level", "admin"]).out;
-    let request = |method: &str, path: &str, body: Value| {
-        let body = body.to_string();
-        let mut stream = world.cluster.run_on(0, || TcpStream::connect(E2B).unwrap());
-        stream.set_read_timeout(Some(GUEST_TIMEOUT)).unwrap();
-        let headers =
-            format!("Host: {E2B}\r\nX-API-Key: {}\r\nContent-Type: application/json\r\nConnection: close", key.trim());
-        write!(stream, "{method} {path} HTTP/1.1\r\n{headers}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
-
-        let mut response = String::new();
-        stream.read_to_string(&mut response).unwrap();
-        assert!(response.starts_with("HTTP/1.1 20"), "{response}");
-        response.split_once("\r\n\r\n").unwrap().1.to_owned()
-    };
+    let sdk = E2bClient::new(world);
 
     node.json(&["kill", "--all"]);
     eventually("no machine runs", || node.machines().is_empty());
-    let created = request("POST", "/sandboxes", json!({ "templateID": PYTHON.name, "timeout": 3600 }));
-    let sandbox: Value = serde_json::from_str(&created).unwrap();
+    let sandbox = sdk.request("POST", "/sandboxes", &json!({ "templateID": PYTHON.name, "timeout": 3600 }));
     let guest = Guest::with_probe(node, node.machines().remove(0));
     guest.run(&format!("denied = Reader('{PUBLIC}'); kept = Reader('{NAMED}')"));
 
-    request("PUT", &format!("/sandboxes/{}/network", sandbox["sandboxID"].as_str().unwrap()), json!({ "denyOut": [PUBLIC] }));
+    let path = format!("/sandboxes/{}/network", sandbox["sandboxID"].as_str().unwrap());
+    sdk.request("PUT", &path, &json!({ "denyOut": [PUBLIC] }));
     let outcome = guest.value("denied.send()");
     assert!(["ECONNRESET", "EPIPE", "EOF"].contains(&outcome.as_str()), "{outcome}");
     assert_eq!(guest.value("kept.send()"), "echo");

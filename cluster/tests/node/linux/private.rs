@@ -4,11 +4,11 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Stdio;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use vm::harness::count;
 
 use super::disks::only_child;
-use super::world::{CLOSED, ECHO_PORT, Guest, NAMED, PUBLIC, Uplink, World, words};
+use super::world::{CLOSED, E2B, E2bClient, ECHO_PORT, Guest, NAMED, PUBLIC, Uplink, World, words};
 use super::{BASE, GUEST_TIMEOUT, provide, sh};
 use crate::support::{CliOutput, Node};
 
@@ -69,12 +69,24 @@ fn real_connected_machines_stay_on_one_node() {
     assert_eq!(refusal(node, "fork base --join team"), "UNKNOWN_NETWORK");
     run(node, "network create team");
     assert_eq!(refusal(node, "network create team"), "NAME_TAKEN");
+    for line in [
+        "fork base --join team --alias host.farfork.internal",
+        "fork base --join team --alias LocalHost",
+        &format!("network create {}", "a".repeat(64)),
+    ] {
+        assert_ne!(node.cli(&words(line)).code, Some(0), "{line}");
+    }
     let first = fork("--join team --on node-1");
     let second = fork("--join team");
     assert_eq!(member_field(node, "team", "node"), [node_ids[1].clone(), node_ids[1].clone()]);
     assert_eq!(refusal(node, "fork base --join team --on node-0"), "NETWORK_ELSEWHERE");
     assert_eq!(refusal(node, &format!("move {first} --to node-0")), "NETWORK_ELSEWHERE");
     assert_eq!(refusal(node, "network rm team"), "NETWORK_IN_USE");
+
+    run(node, "node cordon node-1");
+    let refused = node.cli(&words("fork base --join team"));
+    assert!(refused.err.contains("private network run on node node-1"), "{refused:?}");
+    run(node, "node uncordon node-1");
 
     // No machine can connect networks that are on different nodes.
     run(node, "network create apart");
@@ -101,6 +113,38 @@ fn real_connected_machines_stay_on_one_node() {
     for round in 0..count(2, 20) {
         assert_concurrent_first_forks_meet(&world, &format!("race-{round}"));
     }
+}
+
+#[test]
+fn real_member_neither_gains_a_way_out_nor_ends_for_lack_of_one() {
+    let Some(mut world) = World::new("way-out", &[Uplink::TwoTaps]) else { return };
+    world.start(&format!("--e2b={E2B}"));
+    let node = world.node();
+    provide(node, BASE);
+    let has_way_out =
+        |machine: &str, wait_s: u32| sh(node, machine, &format!("ping -c 1 -W {wait_s} {PUBLIC} >&2; echo $?")) == "0";
+
+    run(node, "network create back --internal");
+    let internal = only_child(&run(node, &format!("fork base --join back --deny {CLOSED}")));
+    let path = format!("/sandboxes/{}/fork", internal.replace('-', ""));
+    let forked = E2bClient::new(&world).request("POST", &path, &json!({}));
+    assert!(!has_way_out(forked[0]["sandbox"]["sandboxID"].as_str().unwrap(), 1), "an E2B fork");
+
+    // A machine from a backup may find a network of the same name that is not internal.
+    node.json(&["pause", &internal]);
+    let listed = node.http("GET", "/v1/records?prefix=farfork.network/", b"");
+    let old = serde_json::from_str::<Value>(&listed.body).unwrap()["records"]["farfork.network/back"].take();
+    let change = json!({ "key": "farfork.network/back", "old": old, "new": old.as_str().unwrap().replace("true", "false") });
+    let changed = node.http("POST", "/v1/records", json!({ "changes": [change] }).to_string().as_bytes());
+    assert!(changed.body.contains("true"), "{changed:?}");
+    node.json(&["resume", &internal]);
+    assert!(!has_way_out(&internal, 1), "a resume");
+
+    // The rollback's fork takes the second tap, so there is none for its link to the network.
+    let connected = only_child(&run(node, "fork base --join back"));
+    node.json(&["checkpoint", &connected]);
+    assert_eq!(refusal(node, &format!("rollback {connected}")), "EXHAUSTED");
+    assert!(has_way_out(&connected, 60), "a failed rollback");
 }
 
 fn assert_names_resolve(web: &Guest<'_>, db: &Guest<'_>, client: &Guest<'_>) {

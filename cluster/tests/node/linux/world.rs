@@ -8,10 +8,11 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
+use serde_json::Value;
 use tempfile::TempDir;
 
 use super::disks::only_child;
-use super::{PYTHON, cpu, eval, guests, in_time, kept, provide_with};
+use super::{GUEST_TIMEOUT, PYTHON, cpu, eval, guests, in_time, kept, provide_with};
 use crate::cluster::stage::Cluster;
 use crate::support::{Node, PROGRAM};
 
@@ -27,6 +28,8 @@ pub(super) const OPENED: &str = "172.16.9.9";
 pub(super) const PRIVATE: [&str; 3] = ["172.16.9.8", "192.168.9.9", "100.64.9.9"];
 /// The TCP and UDP port at which all these addresses echo.
 pub(super) const ECHO_PORT: u16 = 7;
+/// The address for a node's `--e2b`.
+pub(super) const E2B: &str = "127.0.0.1:3000";
 
 /// The user and group ID of an ordinary user.
 const NOBODY: u32 = 65534;
@@ -36,6 +39,8 @@ const PROBE: &str = include_str!("probe.py");
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Uplink {
     Taps,
+    /// Taps, with addresses for only two machines.
+    TwoTaps,
     Router,
     /// The router, on a node that runs as an ordinary user. Only for a cluster of one node.
     UnprivilegedRouter,
@@ -43,7 +48,11 @@ pub(super) enum Uplink {
 
 impl Uplink {
     pub(super) fn flags(self) -> &'static str {
-        if self == Self::Taps { "--guest-network=10.90.0.0/24 --guest-nat" } else { "--guest-router" }
+        match self {
+            Self::Taps => "--guest-network=10.90.0.0/24 --guest-nat",
+            Self::TwoTaps => "--guest-network=10.90.0.0/29 --guest-nat",
+            Self::Router | Self::UnprivilegedRouter => "--guest-router",
+        }
     }
 }
 
@@ -193,6 +202,33 @@ impl World {
         let policy = format!("--guest-dns=127.0.0.1:5353 --guest-open={OPENED}/32 --guest-close={CLOSED}/32");
         let flags = format!("{cpu} --suspect-after=15s {} {policy} {more}", self.uplinks[host].flags());
         self.cluster.node_args = flags.split_whitespace().map(str::to_owned).collect();
+    }
+}
+
+/// A client of the first node's E2B gateway.
+pub(super) struct E2bClient<'a> {
+    world: &'a World,
+    key: String,
+}
+
+impl<'a> E2bClient<'a> {
+    pub(super) fn new(world: &'a World) -> Self {
+        let key = world.node().cli(&["user", "add", "sdk", "--e2b", "--level", "admin"]).out.trim().to_owned();
+        Self { world, key }
+    }
+
+    /// Sends a request that must succeed. Returns the body of the response, or null if it has none.
+    pub(super) fn request(&self, method: &str, path: &str, body: &Value) -> Value {
+        let body = body.to_string();
+        let headers = format!("Host: {E2B}\r\nX-API-Key: {}\r\nContent-Type: application/json\r\nConnection: close", self.key);
+
+        let mut stream = self.world.cluster.run_on(0, || TcpStream::connect(E2B).unwrap());
+        stream.set_read_timeout(Some(GUEST_TIMEOUT)).unwrap();
+        write!(stream, "{method} {path} HTTP/1.1\r\n{headers}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
+
+        let response = io::read_to_string(stream).unwrap();
+        assert!(response.starts_with("HTTP/1.1 20"), "{response}");
+        serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap_or_default()
     }
 }
 
