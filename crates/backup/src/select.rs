@@ -4,7 +4,7 @@
 //! |---|---|
 //! | a build, a snapshot or one of their tags | all names of the image |
 //! | a machine | its checkpoints, and the volumes that it writes to |
-//! | a paused machine or a checkpoint | the bases of its diffs, its private networks, the tenant's claims, and the CA that its guest trusts |
+//! | a paused machine or a checkpoint | the bases of its diffs, its networks, the tenant's claims, and its guest's CA |
 //! | a secret | that CA |
 
 use std::collections::{BTreeSet, HashSet};
@@ -239,7 +239,8 @@ mod tests {
     fn paused_machine_brings_its_volume_and_its_network_along() {
         let id = MachineId::from_uuid(Uuid::from_u128(0xaaaa));
         let record = serde_json::json!({
-            "id": id, "tenant": "default", "terms": { "networks": [{ "name": "back" }] }, "secret": "", "created_unix_ms": 0, "memory_bytes": 0, "vcpus": 1,
+            "id": id, "tenant": "default", "secret": "", "created_unix_ms": 0, "memory_bytes": 0, "vcpus": 1,
+            "terms": { "networks": [{ "name": "back" }] },
             "is_connected": false, "written_versions": { "data": Digest::of(b"version") },
         });
         let object = |kind, name: String, record| Object {
