@@ -80,8 +80,8 @@ pub struct Identified {
 }
 
 impl Identified {
-    /// Gives a child its identity, and the addresses of its link. If `warms_up`, it also runs a trivial command. Returns `None` if the image is
-    /// not a template, or its agent is too old to set the clock and addresses alone.
+    /// Gives a child its identity, and the addresses of its link. If `warms_up`, it also runs a trivial command. Returns
+    /// `None` if the image is not a template, or its agent is too old to set the clock and addresses alone.
     ///
     /// # Errors
     /// As for [`assign`].
@@ -127,9 +127,9 @@ impl Identified {
         // The agent treats a second identity with the same ID as a resume. User code must not run with wrong addresses, so the
         // gate opens in the same round trip only if they do not change.
         let is_new_link = link != self.link();
-        let kept_steps = if is_new_link { &[][..] } else { &NETWORK_STEPS };
+        let unneeded_steps = if is_new_link { &[][..] } else { &NETWORK_STEPS };
         let mut without = skipped_steps();
-        without.extend(kept_steps.iter().map(|step| (*step).to_owned()));
+        without.extend(unneeded_steps.iter().map(|step| (*step).to_owned()));
 
         let update = identity_message(self.id, link, &without);
         let mut updated = if is_new_link {
@@ -145,7 +145,7 @@ impl Identified {
             FromAgent::Done => {}
             other => return Err(unexpected(&other)),
         }
-        updated.steps.retain(|step| !kept_steps.contains(&step.name.as_str()));
+        updated.steps.retain(|step| !unneeded_steps.contains(&step.name.as_str()));
         let newest = |step: Step| updated.steps.iter().find(|other| other.name == step.name).cloned().unwrap_or(step);
         updated.steps = self.readiness.steps.into_iter().map(newest).collect();
         Ok(Readiness { after: since.elapsed(), ..updated })

@@ -260,13 +260,9 @@ impl Spares {
 
         // The child gets its rules when it is taken.
         let connect = |network: &Arc<GuestNetwork>| links::plug(&jailed, network.connect(Some(&Rules::deny_all()), None)?);
-        let link = self
-            .network
-            .as_ref()
-            .filter(|_| request.is_linked_early)
-            .map(connect)
-            .transpose()
-            .map_err(|error| error.to_string())?;
+        let network = self.network.as_ref().filter(|_| request.is_linked_early);
+        let link = network.map(connect).transpose().map_err(|error| error.to_string())?;
+
         let identified =
             Identified::new(&|| jailed.connect(PORT).ok(), id, link, warms_up).map_err(|error| error.to_string())?;
         let identified = identified.ok_or("the guest's agent is too old")?;
