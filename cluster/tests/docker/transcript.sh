@@ -1,8 +1,9 @@
 #!/bin/sh
-# Runs each line of commands.txt with the engine at DOCKER_HOST, which must have a BusyBox image named `box`, and prints its
-# standard output and exit code. `record.sh` has recorded expected.txt from Docker's own engine.
+# Runs each line of a file in this directory with the engine at DOCKER_HOST, which must have a BusyBox image named `box`, and
+# prints its standard output and exit code. `record.sh` has recorded each expected*.txt from Docker's own engine.
+# usage: transcript.sh [commands-SUBJECT.txt]
 set -eu
-commands=$(cd "$(dirname "$0")" && pwd)/commands.txt
+commands=$(cd "$(dirname "$0")" && pwd)/${1:-commands.txt}
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 cd "$work"
