@@ -21,7 +21,7 @@ SDKS_PYTHON := e2b==2.45.1 e2b-code-interpreter==2.9.1 mcp==2.4.1 pytest==9.2.0
 SDKS_NODE := e2b@2.52.0 @e2b/code-interpreter@2.8.0
 # The clients that `farfork docker` is tested with, from conda-forge and PyPI. Its Compose 5 has no version, which Inspect needs.
 DOCKER_PROGRAMS := docker-cli=29.5.2 docker-compose=2.40.1
-DOCKER_PYTHON := docker==7.2.0 mini-swe-agent==2.4.6
+DOCKER_PYTHON := docker==7.2.0 mini-swe-agent==2.4.6 testcontainers==4.15.0
 # SWE-ReX comes first. It imports aiohttp without depending on it.
 SWE := swe-rex==1.4.0 aiohttp swebench==5.0.2
 # openapi-typescript needs TypeScript 5.
