@@ -40,14 +40,73 @@ pub struct Mount {
     pub digest: Digest,
     /// The volume's size.
     pub size: DiskSize,
-    /// Whether the machine's disk is extended by `size`, for what the machine writes to the volume.
+    /// Whether `size` bytes after the machine's root disk hold what the machine writes to the volume.
     pub has_overlay: bool,
 }
 
-/// Returns the number of bytes by which these mounts extend a machine's disk.
-#[must_use]
-pub fn overlay_bytes(mounts: &[Mount]) -> u64 {
-    mounts.iter().filter(|mount| mount.has_overlay).map(|mount| mount.size.bytes()).sum()
+/// The mounts of a machine, and where each has its slot and its overlay. Images store this too.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Layout {
+    /// The mounts, in the order of their slots.
+    pub mounts: Vec<Mount>,
+    /// The position of each mount.
+    pub positions: Vec<Position>,
+    /// Number of bytes by which the machine's disk is extended. Those that belong to no overlay are zeros.
+    pub overlay_bytes: u64,
+}
+
+/// The position of a mount.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Position {
+    /// The slot of the volume device.
+    pub slot: u8,
+    /// Offset of the overlay from the end of the root disk, in bytes, if the mount has one.
+    pub overlay: Option<u64>,
+}
+
+impl Mount {
+    /// Whether an image's mount was persistent in the machine that was frozen. Each child gets an overlay for it, unless it
+    /// goes on writing to the volume.
+    #[must_use]
+    pub fn was_persistent(&self) -> bool {
+        self.mode == Mode::CopyOnWrite && !self.has_overlay
+    }
+}
+
+impl Layout {
+    /// Returns the layout in which slots and overlays follow each other without gaps.
+    #[must_use]
+    pub fn packed(mounts: Vec<Mount>) -> Self {
+        let mut positions = Vec::new();
+        let mut overlay_bytes = 0;
+        for (slot, mount) in (0..=u8::MAX).zip(&mounts) {
+            positions.push(Position { slot, overlay: mount.has_overlay.then_some(overlay_bytes) });
+            if mount.has_overlay {
+                overlay_bytes += mount.size.bytes();
+            }
+        }
+        Self { mounts, positions, overlay_bytes }
+    }
+
+    /// Whether an image may have this layout.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        let is_inside = |mount: &Mount, offset: u64| {
+            offset.is_multiple_of(DiskSize::STEP) && offset.saturating_add(mount.size.bytes()) <= self.overlay_bytes
+        };
+        let is_valid = |(mount, position): (&Mount, &Position)| {
+            mount.mode != Mode::Persistent
+                && mount.path.len() <= PATH_BYTES_MAX
+                && usize::from(position.slot) < MOUNTS_MAX
+                && position.overlay.is_some() == mount.has_overlay
+                && position.overlay.is_none_or(|offset| is_inside(mount, offset))
+        };
+
+        self.mounts.len() == self.positions.len()
+            && self.overlay_bytes <= DiskSize::MAX * MOUNTS_MAX as u64
+            && self.positions.is_sorted_by(|one, next| one.slot < next.slot)
+            && self.mounts.iter().zip(&self.positions).all(is_valid)
+    }
 }
 
 impl fmt::Display for Mode {
@@ -57,5 +116,32 @@ impl fmt::Display for Mode {
             Self::CopyOnWrite => "cow",
             Self::Persistent => "rw",
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn layout_with_a_position_outside_the_machine_is_invalid() {
+        let mount = Mount {
+            name: Name::parse("data").unwrap(),
+            path: "/data".to_owned(),
+            mode: Mode::CopyOnWrite,
+            digest: Digest::ZERO_CONTENT,
+            size: DiskSize::from_bytes(DiskSize::STEP).unwrap(),
+            has_overlay: true,
+        };
+        let packed = Layout::packed(vec![mount; 2]);
+        assert!(packed.is_valid());
+        assert_eq!(packed.positions[1], Position { slot: 1, overlay: Some(DiskSize::STEP) });
+
+        for (slot, overlay) in [(0, Some(0)), (8, Some(0)), (1, None), (1, Some(1)), (1, Some(2 * DiskSize::STEP))] {
+            let mut layout = packed.clone();
+            layout.positions[1] = Position { slot, overlay };
+            assert!(!layout.is_valid(), "{layout:?}");
+        }
+        assert!(!Layout { positions: Vec::new(), ..packed }.is_valid());
     }
 }

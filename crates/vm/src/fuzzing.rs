@@ -143,7 +143,7 @@ pub fn disk_request(bytes: &[u8]) {
     let disk = Disk::new(size, Arc::new(Blank(size)));
     let cache = Arc::new(Cache::create(disk.clone(), Arc::clone(&space)).expect("a temporary file"));
     let [mut drives, _sibling] = [(); 2].map(|()| {
-        let mut drives = Drives::new(disk.clone(), &[], Arc::clone(&space));
+        let mut drives = Drives::new(disk.clone(), Arc::clone(&space));
         drives.use_cache(Arc::clone(&cache));
         drives
     });

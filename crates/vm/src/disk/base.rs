@@ -148,13 +148,13 @@ impl Importer {
         Ok(())
     }
 
-    /// Sets the start of the disk to the content of a disk that is no larger. Reads only the extents that the store lacks.
+    /// Sets the start of the disk to the content of another disk. Reads only the extents that the store lacks.
     ///
     /// # Errors
     /// If an extent cannot be read or fetched, or the store cannot be written.
     ///
     /// # Panics
-    /// If the other disk is larger.
+    /// If the other disk has data beyond the end of this one.
     pub fn copy(&self, from: &Disk) -> Result<(), DiskError> {
         for (number, page) in from.pages()?.iter().enumerate() {
             let missing = self.hold.claim_page(page);

@@ -1,6 +1,7 @@
 //! The content of a disk at one instant: a base, and the extents that were written over it.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use types::{Digest, DiskSize, EXTENT_SIZE, ExtentIndex, HashPage};
@@ -90,6 +91,27 @@ impl Disk {
             let first = HashPage::first_extent(*number).0;
             page.extents.keys().filter_map(move |position| Some(ExtentIndex(first + u32::try_from(*position).ok()?)))
         })
+    }
+
+    /// Lists the extents in a range of bytes that may have data, some of them twice. The range must consist of whole extents.
+    pub(super) fn data_extents(&self, bytes: &Range<u64>) -> Vec<ExtentIndex> {
+        let extent_count = self.size.extent_count();
+        let mut extents: Vec<ExtentIndex> = self.written_extents().collect();
+        for number in 0..HashPage::count_of(extent_count) {
+            let first = HashPage::first_extent(number);
+            let end = ExtentIndex(first.0 + HashPage::len_of(extent_count, number));
+            if end.byte_offset() <= bytes.start || first.byte_offset() >= bytes.end {
+                continue;
+            }
+            match self.base.page(number) {
+                Ok(page) => extents.extend(page.data(number).map(|(extent, _)| extent)),
+                // The page is still to be fetched.
+                Err(_) => extents.extend((first.0..end.0).map(ExtentIndex)),
+            }
+        }
+
+        extents.retain(|extent| bytes.contains(&extent.byte_offset()));
+        extents
     }
 
     /// Appends zeros, so that the disk has this size.

@@ -92,6 +92,11 @@ impl Drive {
         Ok(())
     }
 
+    /// Writes zeros to a range of whole extents, in a time that depends on its data rather than on its size.
+    pub(super) fn clear(&mut self, bytes: &Range<u64>) -> Result<(), DiskError> {
+        self.disk.data_extents(bytes).into_iter().try_for_each(|extent| self.replace(extent, &[]))
+    }
+
     /// Appends zeros, so that the disk has this size.
     pub(super) fn extend(&mut self, size: DiskSize) {
         self.disk.extend(size);

@@ -2,17 +2,18 @@
 //!
 //! ```text
 //! requests   0 ─ root disk         VOLUMES_OFFSET ─ slot 0 ─ slot 1 ─ ...
-//! image      root disk │ overlay of the first volume that has one │ of the second ...
+//! image      root disk │ an overlay │ zeros, where one was detached │ another overlay ...
 //! ```
 //!
 //! An overlay holds the XOR of a volume's original content and what the machine has written. So it is all zeros at first, needs
 //! no index, and is branched, paused and sent to other nodes as part of the disk. The volume itself is never part of an image.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
-use types::volume::{MOUNTS_MAX, Mode, Mount, SLOT_BYTES, overlay_bytes};
+use types::volume::{Layout, MOUNTS_MAX, Mode, Mount, Position, SLOT_BYTES};
 use types::{Digest, DiskSize, EXTENT_LEN, EXTENT_SIZE, ExtentIndex};
 
 use super::cache::CacheUser;
@@ -31,8 +32,9 @@ pub trait Store: fmt::Debug + Send + Sync {
     /// If that fails. The call may be repeated.
     fn commit(&self, disk: &Disk) -> Result<Arc<dyn Base>, DiskError>;
 
-    /// Returns the digest of the last base, unless the store is closed.
-    fn digest(&self) -> Option<Digest>;
+    /// Keeps the last base for an image that refers to it, whatever is committed later. Returns its digest, unless the store is
+    /// closed.
+    fn keep(&self) -> Option<Digest>;
 }
 
 /// A volume that is ready to be attached to a machine.
@@ -50,7 +52,10 @@ pub struct Volume {
 #[derive(Debug)]
 pub struct Drives {
     root: Drive,
-    slots: Vec<Slot>,
+    /// Size of the root disk without the overlays, in bytes.
+    root_bytes: u64,
+    /// The slots that are in use, by number.
+    slots: BTreeMap<usize, Slot>,
     space: Arc<Space>,
     cache: Option<CacheUser>,
 }
@@ -65,17 +70,30 @@ struct Slot {
 }
 
 impl Drives {
-    /// Starts with an image's disk, which includes the overlays of the image's volumes.
+    /// Starts with a disk, and without volumes.
     #[must_use]
-    pub fn new(disk: Disk, volumes: &[Volume], space: Arc<Space>) -> Self {
-        let mounts: Vec<Mount> = volumes.iter().map(|volume| volume.mount.clone()).collect();
-        let mut end = disk.size().bytes().saturating_sub(overlay_bytes(&mounts));
-        let mut drives = Self { root: Drive::new(disk, Arc::clone(&space)), slots: Vec::new(), space, cache: None };
-        for volume in volumes {
-            drives.add_slot(volume, end);
-            end += overlay_bytes(std::slice::from_ref(&volume.mount));
+    pub fn new(disk: Disk, space: Arc<Space>) -> Self {
+        let root_bytes = disk.size().bytes();
+        Self { root: Drive::new(disk, Arc::clone(&space)), root_bytes, slots: BTreeMap::new(), space, cache: None }
+    }
+
+    /// Adds the volumes of the image that the disk is from, one for each mount of `layout`. This precedes all other calls.
+    ///
+    /// # Errors
+    /// [`DiskError::Outside`] if the disk would be too large with the overlays of the mounts that were persistent.
+    pub fn inherit(&mut self, layout: &Layout, volumes: &[Volume]) -> Result<(), DiskError> {
+        self.root_bytes = self.root_bytes.saturating_sub(layout.overlay_bytes);
+        for (volume, position) in volumes.iter().zip(&layout.positions) {
+            let overlay = position.overlay.filter(|_| volume.mount.has_overlay).map(|offset| self.root_bytes + offset);
+            self.slots.insert(position.slot.into(), Slot::new(volume, overlay, &self.space));
         }
-        drives
+
+        // New overlays come last, so that they avoid all those of the image.
+        for (volume, position) in volumes.iter().zip(&layout.positions).filter(|(volume, _)| volume.mount.was_persistent()) {
+            let overlay = self.allocate_overlay(volume.mount.size)?;
+            self.slots.insert(position.slot.into(), Slot::new(volume, Some(overlay), &self.space));
+        }
+        Ok(())
     }
 
     /// Shares reads with other machines through the cache of the disk that these drives started with.
@@ -88,38 +106,93 @@ impl Drives {
     /// # Errors
     /// [`DiskError::Outside`] if all slots are taken, or the disk with the volume's overlay would be too large.
     pub fn attach(&mut self, volume: &Volume) -> Result<usize, DiskError> {
-        if self.slots.len() == MOUNTS_MAX {
-            return Err(DiskError::Outside);
-        }
-        let end = self.root.disk().size().bytes();
-        if volume.mount.has_overlay {
-            self.root.extend(DiskSize::from_bytes(end + volume.mount.size.bytes()).map_err(|_| DiskError::Outside)?);
-        }
-        self.add_slot(volume, end);
-        Ok(self.slots.len() - 1)
+        let number = (0..MOUNTS_MAX).find(|number| !self.slots.contains_key(number)).ok_or(DiskError::Outside)?;
+        let overlay = volume.mount.has_overlay.then(|| self.allocate_overlay(volume.mount.size)).transpose()?;
+        self.slots.insert(number, Slot::new(volume, overlay, &self.space));
+        Ok(number)
     }
 
-    fn add_slot(&mut self, Volume { mount, base, store }: &Volume, overlay: u64) {
-        let drive = Drive::new(Disk::new(mount.size, Arc::clone(base)), Arc::clone(&self.space));
-        self.slots.push(Slot {
-            mount: mount.clone(),
-            drive,
-            overlay: mount.has_overlay.then_some(overlay),
-            store: store.clone(),
-        });
+    /// Commits the volume with this mount point, if there is one, and frees its slot and its overlay.
+    ///
+    /// # Errors
+    /// If the commit fails. The volume then stays attached.
+    pub fn detach(&mut self, path: &str) -> Result<(), DiskError> {
+        let Some((&number, slot)) = self.slots.iter_mut().find(|(_, slot)| slot.mount.path == path) else { return Ok(()) };
+        slot.commit()?;
+        if let Some(overlay) = slot.overlay_range() {
+            self.root.clear(&overlay)?;
+        }
+        self.slots.remove(&number);
+        Ok(())
     }
 
-    /// Returns the disk and the volumes, as an image records them. A persistent volume is committed, and recorded as a read-only
-    /// mount of that version, so that no child of the image can change it. It stays persistent only if the commit fails.
+    /// Replaces a mount that was persistent in the image with a persistent volume that has the same content. That content is
+    /// committed, with everything that the machine has written since its fork. The guest notices no change.
+    ///
+    /// # Errors
+    /// [`DiskError::Outside`] if there is no such mount; others if the commit fails. The mount then stays as it is.
+    pub fn promote(&mut self, volume: &Volume) -> Result<(), DiskError> {
+        let is_same = |slot: &Slot| slot.mount.path == volume.mount.path && slot.mount.digest == volume.mount.digest;
+        let slot = self.slots.values_mut().find(|slot| is_same(slot)).ok_or(DiskError::Outside)?;
+        let overlay = slot.overlay_range().ok_or(DiskError::Outside)?;
+        let store = volume.store.as_ref().ok_or(DiskError::ReadOnly)?;
+
+        // The overlay is newer than the image, so the root drive's base has none of it.
+        let changed = self.root.disk().written_extents().map(|extent| extent.byte_offset());
+        let changed: Vec<u64> = changed.filter(|offset| overlay.contains(offset)).collect();
+        let mut promoted = Slot::new(volume, None, &self.space);
+        let mut bytes = vec![0; EXTENT_LEN];
+        for offset in changed {
+            self.root.read(offset, &mut bytes)?;
+            promoted.xor_original(offset - overlay.start, &mut bytes)?;
+            promoted.drive.write(offset - overlay.start, &bytes)?;
+        }
+
+        let base = store.commit(promoted.drive.disk())?;
+        promoted.drive.rebase(base);
+        *slot = promoted;
+        self.root.clear(&overlay)
+    }
+
+    /// Returns the offset of the first gap between the overlays that has this size. Extends the disk if necessary.
+    fn allocate_overlay(&mut self, size: DiskSize) -> Result<u64, DiskError> {
+        let mut used: Vec<Range<u64>> = self.slots.values().filter_map(Slot::overlay_range).collect();
+        used.sort_by_key(|range| range.start);
+
+        let mut start = self.root_bytes;
+        for range in used {
+            if range.start >= start + size.bytes() {
+                break;
+            }
+            start = start.max(range.end);
+        }
+
+        let end = start + size.bytes();
+        if end > self.root.disk().size().bytes() {
+            self.root.extend(DiskSize::from_bytes(end).map_err(|_| DiskError::Outside)?);
+        }
+        Ok(start)
+    }
+
+    /// Returns the disk and the volumes, as an image records them. A persistent volume is committed, and recorded as a
+    /// copy-on-write mount of that version, so that no child of the image can change it. It stays persistent only if the commit
+    /// fails.
     #[must_use]
-    pub fn snapshot(&mut self) -> (Disk, Vec<Mount>) {
-        (self.root.disk().clone(), self.slots.iter_mut().map(Slot::snapshot).collect())
+    pub fn snapshot(&mut self) -> (Disk, Layout) {
+        let disk = self.root.disk().clone();
+        let mut layout = Layout { overlay_bytes: disk.size().bytes() - self.root_bytes, ..Layout::default() };
+        for (number, slot) in &mut self.slots {
+            let overlay = slot.overlay.map(|offset| offset - self.root_bytes);
+            layout.positions.push(Position { slot: u8::try_from(*number).expect("there are 8 slots"), overlay });
+            layout.mounts.push(slot.snapshot());
+        }
+        (disk, layout)
     }
 
     /// Frees the memory that only a busy disk needs.
     pub(super) fn drop_caches(&mut self) {
         self.root.drop_cache();
-        self.slots.iter_mut().for_each(|slot| slot.drive.drop_cache());
+        self.slots.values_mut().for_each(|slot| slot.drive.drop_cache());
     }
 
     /// Returns what a request would read from bases. Loading that is optional.
@@ -134,14 +207,14 @@ impl Drives {
         let Some((slot, Request { offset, .. })) = locate(request) else {
             return load(&self.root, request.offset, needs_old).into_iter().collect();
         };
-        let Some(Slot { drive, overlay, .. }) = self.slots.get(slot) else { return Vec::new() };
+        let Some(Slot { drive, overlay, .. }) = self.slots.get(&slot) else { return Vec::new() };
         let of_overlay = overlay.and_then(|overlay| load(&self.root, overlay + offset, needs_old));
         of_overlay.into_iter().chain(load(drive, offset, needs_old || is_write && overlay.is_some())).collect()
     }
 
     /// Keeps a loaded extent for the next request.
     pub(super) fn keep(&mut self, loaded: &Loaded) {
-        self.slots.iter_mut().map(|slot| &mut slot.drive).chain([&mut self.root]).for_each(|drive| drive.keep(loaded));
+        self.slots.values_mut().map(|slot| &mut slot.drive).chain([&mut self.root]).for_each(|drive| drive.keep(loaded));
     }
 
     /// Loads for a request as the node does, but under the lock.
@@ -167,7 +240,7 @@ impl Drives {
         let executed = match (request.operation, locate(request)) {
             (Operation::Flush, _) => self.flush(),
             (_, None) => execute_on(&mut self.root, request, data, &mut response[1..]),
-            (_, Some((slot, request))) => match self.slots.get_mut(slot) {
+            (_, Some((slot, request))) => match self.slots.get_mut(&slot) {
                 Some(slot) if request.offset < slot.mount.size.bytes() => {
                     slot.execute(&mut self.root, request, data, &mut response[1..])
                 }
@@ -189,7 +262,7 @@ impl Drives {
     /// Returns the root drive's base, and the ranges of its extents to fetch for a request that has found one absent. The
     /// request needs the first extent of each range.
     pub(super) fn needed_extents(&self, request: Request) -> (Arc<dyn Base>, Vec<Range<u32>>) {
-        let on_overlay = |(slot, request): (usize, Request)| Some(self.slots.get(slot)?.overlay? + request.offset);
+        let on_overlay = |(slot, request): (usize, Request)| Some(self.slots.get(&slot)?.overlay? + request.offset);
         let (disk, offset) = (self.root.disk(), locate(request).and_then(on_overlay).unwrap_or(request.offset));
         let (first, end) = (offset / EXTENT_SIZE, offset.saturating_add(request.len.into()).div_ceil(EXTENT_SIZE));
         let index = |extent: u64| u32::try_from(extent).unwrap_or(u32::MAX).min(disk.size().extent_count());
@@ -205,16 +278,29 @@ impl Drives {
 
     /// Commits every persistent volume that has been written. One failure does not keep the others from being committed.
     fn flush(&mut self) -> Result<(), DiskError> {
-        self.slots.iter_mut().map(Slot::commit).collect::<Vec<_>>().into_iter().collect()
+        self.slots.values_mut().map(Slot::commit).collect::<Vec<_>>().into_iter().collect()
     }
 }
 
 impl Slot {
+    fn new(Volume { mount, base, store }: &Volume, overlay: Option<u64>, space: &Arc<Space>) -> Self {
+        Self {
+            mount: Mount { has_overlay: overlay.is_some(), ..mount.clone() },
+            drive: Drive::new(Disk::new(mount.size, Arc::clone(base)), Arc::clone(space)),
+            overlay,
+            store: store.clone(),
+        }
+    }
+
+    fn overlay_range(&self) -> Option<Range<u64>> {
+        self.overlay.map(|offset| offset..offset + self.mount.size.bytes())
+    }
+
     fn snapshot(&mut self) -> Mount {
         let committed =
             self.commit().inspect_err(|error| tracing::warn!(volume = %self.mount.name, %error, "cannot commit a volume"));
-        match committed.ok().and_then(|()| self.store.as_ref()?.digest()) {
-            Some(digest) => Mount { mode: Mode::ReadOnly, digest, ..self.mount.clone() },
+        match committed.ok().and_then(|()| self.store.as_ref()?.keep()) {
+            Some(digest) => Mount { mode: Mode::CopyOnWrite, digest, ..self.mount.clone() },
             None => self.mount.clone(),
         }
     }

@@ -15,12 +15,12 @@ use rustix::io::Errno;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType};
 use rustix::time::Timespec;
-use types::volume::Mount;
+use types::volume::Layout;
 use types::{MachineId, Reason};
 
 use super::load::Load;
 use super::protocol::{CACHED, FAILED, MESSAGE_LEN_MAX, OK, Operation, REQUESTS_MAX, Request};
-use super::{Cache, Disk, DiskError, Drives, Space, Volume};
+use super::{Cache, Disk, DiskError, Drives, Space};
 use crate::ended::Ended;
 
 /// Time without a request after which a disk's thread exits.
@@ -74,7 +74,7 @@ struct Threads {
 struct Marks {
     count: u64,
     /// The disk as it was at the last mark, until it is taken.
-    last: Option<(Disk, Vec<Mount>)>,
+    last: Option<(Disk, Layout)>,
     is_closed: bool,
 }
 
@@ -229,8 +229,8 @@ fn disk_thread() -> std::thread::Builder {
 
 impl Attachment {
     /// Gives the worker's machine its disk. This must happen before the guest runs.
-    pub(crate) fn insert(&self, machine: MachineId, disk: Disk, cache: Option<Arc<Cache>>, volumes: &[Volume]) {
-        let mut drives = Drives::new(disk, volumes, Arc::clone(&self.space));
+    pub(crate) fn insert(&self, machine: MachineId, disk: Disk, cache: Option<Arc<Cache>>) {
+        let mut drives = Drives::new(disk, Arc::clone(&self.space));
         if let Some(cache) = cache {
             *self.cache.lock() = Arc::downgrade(&cache);
             drives.use_cache(cache);
@@ -257,13 +257,13 @@ impl Attachment {
         &self.space
     }
 
-    /// Gives the machine another volume, and returns its slot. `None` if the machine has exited or has no room for it.
-    pub(crate) fn attach(&self, volume: &Volume) -> Option<usize> {
-        self.drives.lock().as_mut()?.1.attach(volume).ok()
+    /// Changes the machine's drives between two requests. Returns `None` if the machine has exited.
+    pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Drives) -> T) -> Option<T> {
+        self.with_drives(|_, drives| change(drives)).ok()
     }
 
     /// Returns the disk as it was at the worker's mark number `count`. Returns `None` if that is not its latest mark.
-    pub(crate) fn take_marked(&self, count: u64, timeout: Duration) -> Option<(Disk, Vec<Mount>)> {
+    pub(crate) fn take_marked(&self, count: u64, timeout: Duration) -> Option<(Disk, Layout)> {
         let mut marks = self.marks.lock();
         self.marked.wait_while_for(&mut marks, |marks| marks.count < count && !marks.is_closed, timeout);
         marks.last.take().filter(|_| marks.count == count)

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use store::StoreError;
 use thiserror::Error;
 use types::profile::ForeignCpu;
-use types::volume::{Mount, overlay_bytes};
+use types::volume::Mount;
 use types::{DiskSize, Head, MemorySize, RegionHead, RegionKind};
 
 use crate::class::{Class, VcpuCountError};
@@ -74,7 +74,7 @@ pub fn class_of(host: &Host, head: &Head) -> Result<Class, LoadError> {
 /// Returns the volumes that an image's machines have mounted. Empty if its state is invalid.
 #[must_use]
 pub fn volumes_of(head: &Head) -> Vec<Mount> {
-    MachineState::decode(&head.state).map(|state| state.volumes).unwrap_or_default()
+    MachineState::decode(&head.state).map(|state| state.volumes.mounts).unwrap_or_default()
 }
 
 /// Returns the size of a checked image's disk, including the overlays of its volumes.
@@ -88,7 +88,7 @@ pub(crate) fn check_head(host: &Host, head: &Head) -> Result<Checked, LoadError>
         host.model_for(&Asked { profile: &head.cpu, leaves: &head.cpuid, msrs: state.msrs() }).map_err(Box::new)?;
     let memory =
         MemorySize::from_bytes(head.regions.iter().filter(|region| !region.is_disk()).map(RegionHead::size_bytes).sum());
-    let overlay_bytes = overlay_bytes(&state.volumes);
+    let overlay_bytes = state.volumes.overlay_bytes;
     let disk = head.regions.iter().find(|region| region.is_disk());
     let disk = disk.map(|region| DiskSize::from_bytes(region.size_bytes().saturating_sub(overlay_bytes)));
     let (Ok(memory), Ok(disk)) = (memory, disk.transpose()) else { return Err(LoadError::Layout) };

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use types::volume::Mount;
+use types::volume::{Layout, Mount};
 
 use super::Image;
 use crate::disk::{Base, Volume};
@@ -11,6 +11,10 @@ impl Image {
     /// Returns the volumes that the image's machines have mounted.
     #[must_use]
     pub fn mounts(&self) -> &[Mount] {
+        &self.state.volumes.mounts
+    }
+
+    pub(crate) fn volume_layout(&self) -> &Layout {
         &self.state.volumes
     }
 

@@ -158,8 +158,9 @@ fn send_fork(
     let volumes: Vec<_> = volumes.iter().map(|volume| written(&volume.mount.path).unwrap_or(volume).clone()).collect();
     // From here on, the `Jailed` handle owns the worker, so an early return kills the worker.
     let become_child = |worker: Arc<Worker>| {
-        worker.assign(id, image.disk().cloned(), worker.disk_cache(image), &volumes);
+        worker.assign(id, image.disk().cloned(), worker.disk_cache(image));
         let jailed = Jailed::child(id, inner, worker, image, limit_bytes);
+        jailed.inherit_volumes(image.volume_layout(), &volumes)?;
         options.limit_bytes.map_or(Ok(()), |_| jailed.last.limit_memory(0)).map(|()| jailed)
     };
     if let Some(Prepared { worker, latch, log }) = demand.take_prepared() {

@@ -222,10 +222,10 @@ impl Jailed {
             return Err(invalid("an image too large to send to a worker".to_owned()));
         }
 
-        let (disk, mounts) = self.worker.frozen_disk(wire.disk_mark)?.unzip();
-        state.volumes = mounts.unwrap_or_default();
-        if let Some(mount) = state.volumes.iter().find(|mount| mount.mode == Mode::Persistent) {
-            return Err(PoolError::VolumeCommit(mount.name.clone()));
+        let (disk, layout) = self.worker.frozen_disk(wire.disk_mark)?.unzip();
+        state.volumes = layout.unwrap_or_default();
+        if let Some(mount) = state.volumes.mounts.iter().find(|mount| mount.mode == Mode::Persistent) {
+            return Err(PoolError::VolumeCommit(mount.name.to_string()));
         }
 
         let [stall, rest, capture, scan, instant] = wire.took_ns.map(Duration::from_nanos);

@@ -8,13 +8,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use types::MachineId;
 use types::manifest::{WORKING_SET_RUNS_MAX, WorkingSetRun};
-use types::volume::MOUNTS_MAX;
+use types::volume::{Layout, MOUNTS_MAX};
 
 use super::last_image::LastImage;
 use super::worker::Worker;
 use super::{Inner, PoolError, keeper};
 use crate::class::Class;
-use crate::disk::{Disk, Volume};
+use crate::disk::{Disk, DiskError, Drives, Volume};
 use crate::image::Image;
 use crate::machine::Ended;
 use crate::memfd;
@@ -70,7 +70,7 @@ pub(super) fn boot(
     let copies: std::io::Result<Vec<_>> = memory.iter().map(std::fs::File::try_clone).collect();
     let copies = copies.map_err(|source| PoolError::Step { step: "duplicating a descriptor", source })?;
     let (worker, _) = keeper::Demand::of(inner, class).take()?;
-    worker.assign(id, disk, None, &[]);
+    worker.assign(id, disk, None);
     let jailed = Jailed::new(id, inner, worker, Backing::Own(memory), limit_bytes);
     let descriptors: Vec<BorrowedFd<'_>> = copies.iter().map(AsFd::as_fd).collect();
     jailed.worker.send(request, &descriptors)?;
@@ -218,20 +218,60 @@ impl Jailed {
         Ok(ours)
     }
 
+    /// Gives a child the volumes of its image, before its guest runs.
+    pub(super) fn inherit_volumes(&self, layout: &Layout, volumes: &[Volume]) -> Result<(), PoolError> {
+        if *layout == Layout::default() {
+            return Ok(());
+        }
+
+        self.change_drives(|drives| drives.inherit(layout, volumes))?.map_err(|_| {
+            PoolError::Volume(
+                "the child gets its parent's writable volumes as copy-on-write ones, which exceed 256 GiB together with its disk"
+                    .to_owned(),
+            )
+        })
+    }
+
     /// Attaches a volume, and returns its slot on the guest's volume device.
     ///
     /// # Errors
     /// If the machine has stopped, or has no room for the volume.
     pub fn attach(&self, volume: &Volume) -> Result<usize, PoolError> {
-        let no_room = || {
+        self.change_drives(|drives| drives.attach(volume))?.map_err(|_| {
             PoolError::Volume(format!(
                 "cannot mount volume {}: a machine has at most {MOUNTS_MAX} volumes, and its disk and its copy-on-write volumes \
                  have at most 256 GiB together",
                 volume.mount.name
             ))
-        };
-        let slot = self.worker.disk.get().and_then(|disks| disks.attach(volume));
-        slot.ok_or_else(|| self.ended().map_or_else(no_room, PoolError::Ended))
+        })
+    }
+
+    /// Detaches the volume with this mount point, if there is one. The guest must have unmounted it.
+    ///
+    /// # Errors
+    /// If the machine has stopped, or its last writes cannot be stored. The volume then stays attached.
+    pub fn detach(&self, path: &str) -> Result<(), PoolError> {
+        self.change_drives(|drives| drives.detach(path))?.map_err(|error| PoolError::VolumeCommit(format!("{path}: {error}")))
+    }
+
+    /// Makes a mount persistent that was so in the machine's image. See [`Drives::promote`].
+    ///
+    /// # Errors
+    /// If the machine has stopped, or its writes cannot be stored. The mount then stays copy-on-write.
+    pub fn promote(&self, volume: &Volume) -> Result<(), PoolError> {
+        let promoted = self.change_drives(|drives| drives.promote(volume))?;
+        promoted.map_err(|error| PoolError::VolumeCommit(format!("{}: {error}", volume.mount.name)))
+    }
+
+    /// The outer error means that the machine has no drives.
+    fn change_drives<T>(
+        &self,
+        change: impl FnOnce(&mut Drives) -> Result<T, DiskError>,
+    ) -> Result<Result<T, DiskError>, PoolError> {
+        let changed = self.worker.disk.get().and_then(|attachment| attachment.change(change));
+        changed.ok_or_else(|| {
+            self.ended().map_or_else(|| PoolError::Volume("the machine has no disk".to_owned()), PoolError::Ended)
+        })
     }
 
     /// Connects the guest's network card to a non-blocking tap or socket, in place of any other.

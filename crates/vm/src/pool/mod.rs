@@ -149,7 +149,7 @@ pub enum PoolError {
     #[error("{0}")]
     Volume(String),
     #[error("cannot store the machine's writes to volume {0}")]
-    VolumeCommit(types::Name),
+    VolumeCommit(String),
 }
 
 impl PoolError {

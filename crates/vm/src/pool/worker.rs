@@ -17,7 +17,7 @@ use super::{PoolError, WORKER_TIMEOUT};
 use crate::class::Class;
 use crate::cpu::Backend;
 use crate::disk::server::Attachment;
-use crate::disk::{Cache, Disk, Volume};
+use crate::disk::{Cache, Disk};
 use crate::host_image::{HostImage, Keeper, Watched};
 use crate::image::Image;
 use crate::jail::apply::{THREADS_MAX, allow_fork};
@@ -26,7 +26,7 @@ use crate::machine::Ended;
 use crate::sys::uffd::Watch;
 use crate::worker::channel::{Channel, Received};
 use crate::worker::protocol::{Exit, FromWorker, ToWorker};
-use types::volume::Mount;
+use types::volume::Layout;
 
 /// Number of times the response timeout is restarted for a worker whose memory is still being fetched from another host.
 const POST_COPY_EXTRA_TIMEOUTS: u32 = 10;
@@ -106,10 +106,10 @@ impl Worker {
     }
 
     /// Assigns the worker its machine's ID and disk, before the guest runs.
-    pub(super) fn assign(&self, id: MachineId, disk: Option<Disk>, cache: Option<Arc<Cache>>, volumes: &[Volume]) {
+    pub(super) fn assign(&self, id: MachineId, disk: Option<Disk>, cache: Option<Arc<Cache>>) {
         self.deliver(|mail| mail.machine = Some(id));
         if let (Some(attachment), Some(disk)) = (self.disk.get(), disk) {
-            attachment.insert(id, disk, cache, volumes);
+            attachment.insert(id, disk, cache);
         }
         self.prepared_cache.lock().take();
     }
@@ -125,7 +125,7 @@ impl Worker {
     }
 
     /// Returns the machine's disk and volumes as they were at the freeze in which the worker sent its mark number `mark`.
-    pub(super) fn frozen_disk(&self, mark: u64) -> Result<Option<(Disk, Vec<Mount>)>, PoolError> {
+    pub(super) fn frozen_disk(&self, mark: u64) -> Result<Option<(Disk, Layout)>, PoolError> {
         let missing = || match self.mail().ended.clone() {
             Some(ended) => PoolError::Ended(ended),
             None => PoolError::Lie { what: "a freeze without a snapshot of the disk".to_owned() },

@@ -13,7 +13,7 @@ use kvm_bindings::{
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-use types::volume::{MOUNTS_MAX, Mode, Mount, PATH_BYTES_MAX};
+use types::volume::Layout;
 
 use crate::class::Devices;
 use crate::cpu::{CallError, GuestCpu, RefusedState, Vcpu, Vm};
@@ -51,9 +51,11 @@ impl Core {
     }
 }
 
-/// The format versions that [`MachineState::encode`] writes. The second is the first followed by the machine's volumes.
+/// The format versions that [`MachineState::encode`] writes. The second is the first followed by the machine's mounts. The
+/// third has their whole layout instead, and is used only if that has gaps.
 const VERSION: u16 = 1;
 const VERSION_WITH_VOLUMES: u16 = 2;
+const VERSION_WITH_LAYOUT: u16 = 3;
 pub(crate) const MSR_IA32_TSC: u32 = 0x10;
 const MSR_IA32_TSC_DEADLINE: u32 = 0x6E0;
 
@@ -67,9 +69,9 @@ pub struct MachineState {
     clock_ns: u64,
     irqchips: Vec<kvm_irqchip>,
     devices: Vec<SavedDevice>,
-    /// The volumes, by slot. The node sets them, not the worker.
+    /// The volumes. The node sets them, not the worker.
     #[serde(skip)]
-    pub(crate) volumes: Vec<Mount>,
+    pub(crate) volumes: Layout,
 }
 
 /// The state of one vCPU.
@@ -188,11 +190,23 @@ impl StateError {
 impl MachineState {
     /// Encodes the state for a manifest.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let encoded = match &self.volumes[..] {
-            [] => postcard::to_stdvec(&(VERSION, SIZES, self)),
-            volumes => postcard::to_stdvec(&(VERSION_WITH_VOLUMES, SIZES, self, volumes)),
+        let encoded = match self.version() {
+            VERSION => postcard::to_stdvec(&(VERSION, SIZES, self)),
+            VERSION_WITH_VOLUMES => postcard::to_stdvec(&(VERSION_WITH_VOLUMES, SIZES, self, &self.volumes.mounts)),
+            version => postcard::to_stdvec(&(version, SIZES, self, &self.volumes)),
         };
         encoded.expect("plain data")
+    }
+
+    /// Returns the oldest format that can hold the state.
+    fn version(&self) -> u16 {
+        if self.volumes == Layout::default() {
+            VERSION
+        } else if self.volumes == Layout::packed(self.volumes.mounts.clone()) {
+            VERSION_WITH_VOLUMES
+        } else {
+            VERSION_WITH_LAYOUT
+        }
     }
 
     /// Decodes and validates the state in a manifest. The bytes are untrusted.
@@ -202,7 +216,7 @@ impl MachineState {
     pub fn decode(bytes: &[u8]) -> Result<Self, StateError> {
         let malformed = |source| StateError::Malformed { source };
         let (version, rest) = postcard::take_from_bytes::<u16>(bytes).map_err(malformed)?;
-        if version != VERSION && version != VERSION_WITH_VOLUMES {
+        if !(VERSION..=VERSION_WITH_LAYOUT).contains(&version) {
             return Err(StateError::UnknownVersion { version });
         }
         let (sizes, rest) = postcard::take_from_bytes::<Sizes>(rest).map_err(malformed)?;
@@ -211,11 +225,15 @@ impl MachineState {
         }
         let (mut state, mut rest) = postcard::take_from_bytes::<Self>(rest).map_err(malformed)?;
         if version == VERSION_WITH_VOLUMES {
+            let mounts;
+            (mounts, rest) = postcard::take_from_bytes(rest).map_err(malformed)?;
+            state.volumes = Layout::packed(mounts);
+        } else if version == VERSION_WITH_LAYOUT {
             (state.volumes, rest) = postcard::take_from_bytes(rest).map_err(malformed)?;
-            let is_valid = |mount: &Mount| mount.mode != Mode::Persistent && mount.path.len() <= PATH_BYTES_MAX;
-            if !(1..=MOUNTS_MAX).contains(&state.volumes.len()) || !state.volumes.iter().all(is_valid) {
-                return Err(StateError::OutOfRange { what: "list of volumes" });
-            }
+        }
+        // A state has only one encoding, since images are known by their digests.
+        if !state.volumes.is_valid() || version != state.version() {
+            return Err(StateError::OutOfRange { what: "list of volumes" });
         }
         if !rest.is_empty() {
             return Err(StateError::TrailingBytes { bytes: rest.len() });
@@ -330,7 +348,7 @@ pub(crate) fn capture(core: &Core) -> Result<MachineState, StateError> {
     let vcpus: Result<Vec<_>, _> = (0..core.vcpus.len()).map(|index| capture_vcpu(&core.cpu, &core.vcpu(index))).collect();
     let irqchips: Result<Vec<_>, _> = IRQCHIPS.iter().map(|chip_id| core.vm.irqchip(*chip_id)).collect();
     Ok(MachineState {
-        volumes: Vec::new(),
+        volumes: Layout::default(),
         tsc_khz: core.cpu.profile.tsc_khz,
         vcpus: vcpus?,
         pit: core.vm.pit()?,
@@ -409,7 +427,7 @@ mod tests {
             events: kvm_vcpu_events::default(),
         };
         let state = MachineState {
-            volumes: Vec::new(),
+            volumes: Layout::default(),
             tsc_khz: u32::MAX,
             vcpus: vec![vcpu; usize::from(vcpus)],
             pit: kvm_pit_state2::default(),

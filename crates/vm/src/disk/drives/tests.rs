@@ -34,7 +34,7 @@ impl Store for Committed {
         Ok(Arc::new(Bytes(content.clone())))
     }
 
-    fn digest(&self) -> Option<Digest> {
+    fn keep(&self) -> Option<Digest> {
         Some(Digest::of(&self.0.lock().0))
     }
 }
@@ -56,7 +56,30 @@ fn volume(mode: Mode, content: &[u8]) -> Volume {
 }
 
 fn drives(root: &[u8]) -> Drives {
-    Drives::new(Disk::new(size(), Arc::new(Bytes(root.to_vec()))), &[], Space::new(Settings::default()))
+    Drives::new(Disk::new(size(), Arc::new(Bytes(root.to_vec()))), Space::new(Settings::default()))
+}
+
+fn persistent(path: &str, content: &[u8], store: &Arc<Committed>) -> Volume {
+    let mut volume = Volume { store: Some(store.clone()), ..volume(Mode::Persistent, content) };
+    volume.mount.path = path.to_owned();
+    volume
+}
+
+/// Forks a machine whose volumes have these contents, in the order of their slots.
+fn child_of(parent: &mut Drives, contents: &[&[u8]]) -> Drives {
+    let (disk, layout) = parent.snapshot();
+    assert!(layout.is_valid(), "{layout:?}");
+    let open = |(mount, content): (&Mount, &&[u8])| Volume {
+        mount: mount.clone(),
+        base: Arc::new(Bytes(content.to_vec())),
+        store: None,
+    };
+    let volumes: Vec<Volume> = layout.mounts.iter().zip(contents).map(open).collect();
+
+    // The child's base has all of the disk, as that of a stored image does.
+    let mut child = Drives::new(Disk::new(disk.size(), Arc::new(Bytes(content_of(&disk)))), Space::new(Settings::default()));
+    child.inherit(&layout, &volumes).unwrap();
+    child
 }
 
 /// Sends a request to the root disk (device 0) or to a volume, and returns the response's data.
@@ -105,10 +128,12 @@ fn overlays_follow_a_model_through_branches() {
             }
         }
         if round % 50 == 0 {
-            let (disk, _) = machine.snapshot();
+            let (disk, layout) = machine.snapshot();
+            assert_eq!(layout, Layout::packed(layout.mounts.clone()));
             assert!(disk.pages().unwrap() == [Bytes(content_of(&disk)).page(0).unwrap()]);
             send(&mut machine, 1, Operation::Write, 0..3, b"old").unwrap();
-            machine = Drives::new(disk, &volumes, Space::new(Settings::default()));
+            machine = Drives::new(disk, Space::new(Settings::default()));
+            machine.inherit(&layout, &volumes).unwrap();
         }
     }
     models.iter().enumerate().for_each(|(device, model)| assert!(read(&mut machine, device) == *model, "device {device}"));
@@ -119,7 +144,7 @@ fn overlays_follow_a_model_through_branches() {
 #[test]
 fn a_writer_may_exceed_the_machines_disk_limit_between_flushes() {
     let space = Space::new(Settings { limit_bytes: Some(2 * EXTENT_SIZE), ..Settings::default() });
-    let mut machine = Drives::new(Disk::new(size(), Arc::new(Bytes(vec![0; SIZE]))), &[], space);
+    let mut machine = Drives::new(Disk::new(size(), Arc::new(Bytes(vec![0; SIZE]))), space);
     machine
         .attach(&Volume { store: Some(Arc::new(Committed::default())), ..volume(Mode::Persistent, &vec![7; SIZE]) })
         .unwrap();
@@ -145,16 +170,58 @@ fn a_flush_commits_and_a_failed_one_loses_nothing() {
 }
 
 #[test]
-fn snapshot_has_the_unflushed_writes_of_a_volume_as_a_read_only_version() {
-    let (mut machine, committed) = (drives(&vec![0; SIZE]), Arc::new(Committed::default()));
-    machine.attach(&Volume { store: Some(committed.clone()), ..volume(Mode::Persistent, &vec![7; SIZE]) }).unwrap();
-    send(&mut machine, 1, Operation::Write, 1..3, b"ab").unwrap();
+fn child_of_a_writer_has_a_private_copy_until_it_is_promoted() {
+    let committed = Arc::new(Committed::default());
+    let mut parent = drives(&vec![0; SIZE]);
+    parent.attach(&persistent("/written", &vec![7; SIZE], &committed)).unwrap();
+    parent.attach(&volume(Mode::CopyOnWrite, &vec![8; SIZE])).unwrap();
+    send(&mut parent, 1, Operation::Write, 1..3, b"ab").unwrap();
+    send(&mut parent, 2, Operation::Write, 0..1, b"x").unwrap();
     committed.0.lock().1 = true;
-    assert_eq!(machine.snapshot().1[0].mode, Mode::Persistent);
+    assert_eq!(parent.snapshot().1.mounts[0].mode, Mode::Persistent);
     committed.0.lock().1 = false;
-    let mount = machine.snapshot().1.remove(0);
-    assert_eq!((mount.mode, mount.digest), (Mode::ReadOnly, Digest::of(&read(&mut machine, 1))));
-    send(&mut machine, 1, Operation::Write, 1..3, b"cd").unwrap();
+
+    let frozen = read(&mut parent, 1);
+    let mut child = child_of(&mut parent, &[&frozen, &vec![8; SIZE]]);
+    send(&mut parent, 1, Operation::Write, 1..3, b"cd").unwrap();
+    send(&mut child, 1, Operation::Write, 2..4, b"ef").unwrap();
+    send(&mut child, 1, Operation::Flush, 0..0, &[]).unwrap();
+    assert!(committed.0.lock().0 == frozen);
+    assert_eq!(read(&mut child, 1)[..5], *b"\x07aef\x07");
+    assert_eq!(read(&mut child, 2)[..2], *b"x\x08");
+
+    assert!(matches!(child.promote(&persistent("/written", &vec![7; SIZE], &committed)), Err(DiskError::Outside)));
+    child.promote(&persistent("/written", &frozen, &committed)).unwrap();
+    assert_eq!(committed.0.lock().0[..5], *b"\x07aef\x07");
+    send(&mut child, 1, Operation::Write, 0..1, b"g").unwrap();
+    child.detach("/written").unwrap();
+    assert_eq!(committed.0.lock().0[..5], *b"gaef\x07");
+}
+
+#[test]
+fn detached_volume_leaves_nothing_in_its_slot_or_its_overlay() {
+    let mut kept = volume(Mode::CopyOnWrite, &vec![2; SIZE]);
+    kept.mount.path = "/kept".to_owned();
+    let mut parent = drives(&vec![0; SIZE]);
+    parent.attach(&volume(Mode::CopyOnWrite, &vec![1; SIZE])).unwrap();
+    parent.attach(&kept).unwrap();
+    send(&mut parent, 1, Operation::Write, 0..3, b"old").unwrap();
+    send(&mut parent, 2, Operation::Write, 0..4, b"kept").unwrap();
+
+    let mut machine = child_of(&mut parent, &[&vec![1; SIZE], &vec![2; SIZE]]);
+    for round in 3..20 {
+        machine.detach("/data").unwrap();
+        if round % 2 == 0 {
+            machine = child_of(&mut machine, &[&vec![2; SIZE]]);
+        }
+        assert!(matches!(send(&mut machine, 1, Operation::Write, 0..1, b"x"), Err(DiskError::Outside)));
+
+        assert_eq!(machine.attach(&volume(Mode::CopyOnWrite, &vec![round; SIZE])).unwrap(), 0);
+        assert!(read(&mut machine, 1) == vec![round; SIZE], "round {round}");
+        send(&mut machine, 1, Operation::Write, SIZE - 3..SIZE, b"new").unwrap();
+    }
+    assert_eq!(read(&mut machine, 2)[..5], *b"kept\x02");
+    assert_eq!(machine.snapshot().1.overlay_bytes, 2 * size().bytes());
 }
 
 #[test]

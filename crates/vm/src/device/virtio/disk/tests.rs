@@ -52,7 +52,7 @@ impl Lab {
         let (attachment, socket) = server.attach(Box::new(|ended| panic!("{ended}"))).unwrap();
         let (gate, client) = (Arc::new(Gate::default()), Arc::<Mutex<Client>>::default());
         let disk = crate::disk::Disk::new(DiskSize::from_bytes(DISK_BYTES).unwrap(), gate.clone());
-        attachment.insert(MachineId::from_uuid(uuid::Uuid::nil()), disk, None, &[]);
+        attachment.insert(MachineId::from_uuid(uuid::Uuid::nil()), disk, None);
         client.lock().connect(Box::new(Socket(socket)));
         let mut driver = Driver::reset(Disk::new(DISK_BYTES, Arc::clone(&client)));
         driver.set_up();
