@@ -35,7 +35,7 @@ pub const GROW_ROOT: &str = "FARFORK_GROW_ROOT";
 /// The protocol version of this build.
 pub const VERSION: u16 = 1;
 /// The protocol revision that this build supports. Each revision adds messages without changing [`VERSION`].
-pub const REVISION: u16 = 11;
+pub const REVISION: u16 = 12;
 /// First revision with long messages, the container image's default user and directory, and sparse file transfer.
 pub const REVISION_LONG: u16 = 2;
 /// First revision with spawned programs and single-file operations.
@@ -54,6 +54,8 @@ pub const REVISION_COMMANDS: u16 = 9;
 pub const REVISION_TRUST: u16 = 9;
 /// First revision in which a signal or a hang-up can overtake a program's unread input.
 pub const REVISION_CONTROL: u16 = 11;
+/// First revision that attaches and detaches volumes in a running guest, and runs a container in its own PID namespace.
+pub const REVISION_CONTAINERS: u16 = 12;
 /// Maximum size of a frame's body, in bytes.
 pub const FRAME_MAX: usize = 64 << 10;
 /// Maximum bytes of stream data (output or file content) in one frame.
@@ -234,6 +236,25 @@ pub enum ToAgent {
         /// The action.
         control: Control,
     },
+    /// Like [`ToAgent::MountVolume`], in a guest that is running. Response: [`FromAgent::Done`]. After a failure, the slot is in
+    /// use until [`ToAgent::DetachVolume`].
+    AttachVolume {
+        /// The slot.
+        slot: u8,
+        /// The volume.
+        mount: types::volume::Mount,
+        /// Whether an empty volume first gets the files, owner and mode of the directory that it covers.
+        fill: bool,
+    },
+    /// Unmounts a volume, if there is one at this path, with the mounts within it. Response: [`FromAgent::Done`], after which the
+    /// guest neither uses its slot nor has any of it in a cache.
+    DetachVolume {
+        /// The path with which the volume was mounted.
+        path: String,
+    },
+    /// Like [`ToAgent::FreezeVolumes`], but the writes continue when this connection closes, which it does in a child too.
+    /// Response: [`FromAgent::Done`].
+    HoldVolumes,
 }
 
 /// The name of a connection. The host chooses it, because a rollback would make the guest repeat its names.

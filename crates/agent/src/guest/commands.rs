@@ -116,6 +116,11 @@ pub(super) fn finish_mounts(guest: &Guest, stream: &mut VsockStream) -> Result<(
     send(stream, &FromAgent::Done)
 }
 
+/// Whether a process has its working directory or an open file within a directory.
+pub(super) fn is_used(directory: &Path) -> bool {
+    processes().any(|(pid, _)| Usage::of(pid).path_within(directory).is_some())
+}
+
 fn launch(guest: &Guest, program: &Exec, group: Option<File>) -> FromAgent {
     match exec::start_detached(guest, program, group) {
         Ok(pid) => FromAgent::Started { pid },

@@ -2,11 +2,14 @@
 
 use std::io;
 
+use types::volume::Mount;
 use vsock::VsockStream;
 
 use super::controls::Inbox;
 use super::response::{failed, refused, respond};
+use super::volumes::Fill;
 use super::{Guest, build, commands, compare, dial, entries, etc, exec, files, gate, identity, log, programs, workload};
+use crate::compare::CompareRequest;
 use crate::protocol::{
     FrameError, FromAgent, LONG_MAX, Phase, REVISION, ToAgent, VERSION, decode, receive, receive_pieces, send,
 };
@@ -139,6 +142,7 @@ fn serve_one<'a>(
         ToAgent::File(order) => entries::serve(stream, FileOrder { user: guest.resolve_user(order.user), ..order }),
         ToAgent::InspectFile(order) => entries::serve(stream, order),
         ToAgent::Build(request) => build::serve(guest, stream, request),
+        ToAgent::Compare(CompareRequest::Volumes) => guest.trust.suspended(|| list_comparable_volumes(guest, stream)),
         ToAgent::Compare(request) => guest.trust.suspended(|| compare::serve(guest, stream, request)),
         ToAgent::TrustAuthority { machine, certificate } => guest.trust.serve(stream, machine, &certificate),
         ToAgent::Address(address) => respond(stream, identity::set_address(guest, &address)),
@@ -150,13 +154,31 @@ fn serve_one<'a>(
         ToAgent::StartCommand(program) => commands::start(guest, stream, program),
         ToAgent::PrepareMounts(mounts) => respond(stream, guest.commands.prepare_mounts(&mounts)),
         ToAgent::MountVolume { slot, mount } => {
-            let mounted = guest.volumes.mount(slot, &mount, guest.commands.is_taken_over(&mount.path));
-            respond(stream, mounted.and_then(|()| guest.changes.add_volume(&mount)))
+            let fill = if guest.commands.is_taken_over(&mount.path) { Fill::UnlessBare } else { Fill::Never };
+            respond(stream, mount_volume(guest, slot, &mount, fill))
         }
+        ToAgent::AttachVolume { slot, mount, fill } => {
+            respond(stream, mount_volume(guest, slot, &mount, if fill { Fill::Always } else { Fill::Never }))
+        }
+        ToAgent::DetachVolume { path } => respond(stream, guest.volumes.unmount(&path)),
+        ToAgent::HoldVolumes => guest.volumes.hold(stream),
         ToAgent::FinishMounts => commands::finish_mounts(guest, stream),
         ToAgent::FreezeVolumes => respond(stream, guest.volumes.freeze()),
         ToAgent::Shutdown => respond(stream, gate::shut_down(guest)),
         other => send(stream, &refused(&format!("unexpected message: {}", name_of(&other)))),
+    }
+}
+
+fn mount_volume(guest: &Guest, slot: u8, mount: &Mount, fill: Fill) -> io::Result<()> {
+    guest.volumes.mount(slot, mount, fill)?;
+    guest.changes.add_volume(mount)
+}
+
+/// Lists the `cow` volumes that are still attached. A later volume may have the path and the device of a detached one.
+fn list_comparable_volumes(guest: &Guest, stream: &mut VsockStream) -> Result<(), FrameError> {
+    match postcard::to_stdvec(&guest.volumes.attached_among(&guest.changes.volumes())) {
+        Ok(list) => send(stream, &FromAgent::Data(list)),
+        Err(error) => respond(stream, Err(io::Error::other(error))),
     }
 }
 

@@ -39,7 +39,7 @@ fn encodings_are_stable() {
     let exec = Exec { arguments: vec!["a".into()], has_input: true, ..Exec::default() };
     let session = SessionName([43; 16]);
     let close_output = [&[44_u8][..], &session.0[..], &[1][..]].concat();
-    let to: [(ToAgent, &[u8]); 19] = [
+    let to: [(ToAgent, &[u8]); 21] = [
         (ToAgent::Hello { version: 1 }, &[0, 1]),
         (ToAgent::Exec(exec.clone()), &[4, 1, 1, b'a', 0, 0, 0, 0, 1, 0]),
         (ToAgent::StdinEnd, &[6]),
@@ -59,6 +59,8 @@ fn encodings_are_stable() {
         (ToAgent::FinishMounts, &[39]),
         (ToAgent::NameSession(session), &[43; 17]),
         (ToAgent::Control { session, control: Control::CloseOutput }, close_output.as_slice()),
+        (ToAgent::DetachVolume { path: "/".into() }, &[46, 1, b'/']),
+        (ToAgent::HoldVolumes, &[47]),
     ];
     for (message, bytes) in to {
         assert_eq!(&encode(&message).unwrap()[4..], bytes, "{message:?}");

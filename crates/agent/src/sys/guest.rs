@@ -16,10 +16,12 @@ const RNDRESEEDCRNG: libc::c_ulong = 0x5207;
 /// Ioctl number for resizing a mounted ext4 file system, from fs/ext4/ext4.h.
 const EXT4_IOC_RESIZE_FS: libc::c_ulong = 0x4008_6610;
 
-/// Ioctl numbers for changing partitions and for freezing a file system, from linux/fs.h.
+/// Ioctl numbers for changing partitions and for freezing and thawing a file system, from linux/fs.h.
 const BLKPG: libc::c_ulong = 0x1269;
 const FIFREEZE: libc::c_ulong = 0xC004_5877;
+const FITHAW: libc::c_ulong = 0xC004_5878;
 const BLKPG_ADD_PARTITION: libc::c_int = 1;
+const BLKPG_DEL_PARTITION: libc::c_int = 2;
 
 /// `struct blkpg_ioctl_arg`.
 #[repr(C)]
@@ -64,19 +66,36 @@ pub(crate) fn resize_ext4(root: &impl AsFd, blocks: u64) -> io::Result<()> {
 
 /// Adds a partition to the kernel's view of a disk. `start` and `len` are in bytes.
 pub(crate) fn add_partition(disk: &impl AsFd, number: libc::c_int, start: u64, len: u64) -> io::Result<()> {
-    let partition = Partition { start, len, number, names: [0; 128] };
+    change_partition(disk, BLKPG_ADD_PARTITION, Partition { start, len, number, names: [0; 128] })
+}
+
+/// Removes a partition with its cache, if the disk has it. Fails with `EBUSY` while it is open or mounted anywhere.
+pub(crate) fn remove_partition(disk: &impl AsFd, number: libc::c_int) -> io::Result<()> {
+    let removed = change_partition(disk, BLKPG_DEL_PARTITION, Partition { start: 0, len: 0, number, names: [0; 128] });
+    removed.or_else(|error| if error.raw_os_error() == Some(libc::ENXIO) { Ok(()) } else { Err(error) })
+}
+
+fn change_partition(disk: &impl AsFd, operation: libc::c_int, partition: Partition) -> io::Result<()> {
     let len = libc::c_int::try_from(size_of::<Partition>()).map_err(io::Error::other)?;
-    let request = PartitionRequest { operation: BLKPG_ADD_PARTITION, flags: 0, len, partition: &raw const partition };
+    let request = PartitionRequest { operation, flags: 0, len, partition: &raw const partition };
     // SAFETY: the ioctl reads `request` and the `partition` that it points at, both of which outlive the call.
     check(unsafe { libc::ioctl(disk.as_fd().as_raw_fd(), BLKPG, &raw const request) })
 }
 
-/// Syncs the file system that `root` is on, marks it as clean, and blocks all further writes to it.
-pub(crate) fn freeze(root: &impl AsFd) -> io::Result<()> {
+/// Syncs the file system that `root` is on, marks it as clean, and blocks all further writes to it. Returns `false` if it was
+/// frozen already.
+pub(crate) fn freeze(root: &impl AsFd) -> io::Result<bool> {
     // SAFETY: the ioctl ignores its argument.
-    let frozen = check(unsafe { libc::ioctl(root.as_fd().as_raw_fd(), FIFREEZE, 0) });
-    // `EBUSY` means that it is frozen already.
-    frozen.or_else(|error| if error.raw_os_error() == Some(libc::EBUSY) { Ok(()) } else { Err(error) })
+    match check(unsafe { libc::ioctl(root.as_fd().as_raw_fd(), FIFREEZE, 0) }) {
+        Err(error) if error.raw_os_error() == Some(libc::EBUSY) => Ok(false),
+        frozen => frozen.map(|()| true),
+    }
+}
+
+/// Undoes [`freeze`].
+pub(crate) fn thaw(root: &impl AsFd) -> io::Result<()> {
+    // SAFETY: the ioctl ignores its argument.
+    check(unsafe { libc::ioctl(root.as_fd().as_raw_fd(), FITHAW, 0) })
 }
 
 /// Returns whether any process has this file, which is open for reading, open for writing. Close the file at once: it may hold
