@@ -56,6 +56,8 @@ pub enum ClusterError {
     VolumeUnavailable { name: FullName, node: String, detail: String },
     #[error("volume {name} is in use: machine {machine} on node {node} writes to it")]
     VolumeInUse { name: Name, machine: MachineId, node: String },
+    #[error("volume {name} is in use: paused machine {machine} holds it")]
+    VolumeHeld { name: Name, machine: MachineId },
 }
 
 impl ClusterError {
@@ -70,7 +72,9 @@ impl ClusterError {
             Self::Consensus(ConsensusError::Stopped { .. }) => ErrorCode::LogFailed,
             Self::Refused(Refusal::UnknownVolume(_)) => ErrorCode::UnknownVolume,
             Self::Refused(Refusal::VolumeExists(_)) => ErrorCode::NameTaken,
-            Self::Refused(Refusal::VolumeLocked { .. }) | Self::VolumeInUse { .. } => ErrorCode::VolumeInUse,
+            Self::Refused(Refusal::VolumeLocked { .. }) | Self::VolumeInUse { .. } | Self::VolumeHeld { .. } => {
+                ErrorCode::VolumeInUse
+            }
             Self::Refused(Refusal::UnknownSecret(_)) => ErrorCode::UnknownSecret,
             Self::Refused(_) => ErrorCode::Refused,
             Self::VolumeUnavailable { .. } => ErrorCode::SourceLost,
@@ -124,7 +128,10 @@ impl ClusterError {
                 "start that node; if it is permanently gone, revoke it, and the volume returns to its last copy on another node"
             }
             Self::VolumeInUse { .. } => {
-                "mount the volume with :ro or :cow; to write to it or remove it, wait for that machine to exit, or kill it"
+                "mount the volume with :ro or :cow; to write to it or remove it, detach it from that machine, or kill the machine"
+            }
+            Self::VolumeHeld { .. } => {
+                "mount the volume with :ro or :cow; to write to it or remove it, kill that machine, or resume it and detach the volume"
             }
             Self::LastVote(_) => "add another voter first: a cluster without voters can never commit a change",
             Self::LocalImage { .. } => {

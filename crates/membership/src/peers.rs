@@ -62,6 +62,8 @@ pub enum MachineRequest {
     Locate(MachineId),
     /// Forget this machine if it has ended on the receiver, because it is being restored. Describe it otherwise.
     ForgetEnded(MachineId),
+    /// Respond once the receiver's replica has all committed log entries. The receiver must read log format 7.
+    CatchUp,
 }
 
 impl Message for MachineRequest {

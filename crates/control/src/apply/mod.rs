@@ -120,7 +120,7 @@ fn execute(state: &mut State, command: &Command) -> CommandResult {
             for key in keys {
                 state.keys.remove(key);
             }
-            state.has_removed_keys = true;
+            state.has_format_7_entries = true;
             Ok(CommandResponse::Done)
         }
         Command::Report { node, incarnation, progress, gone, ended, local } => {

@@ -8,7 +8,8 @@ use uuid::Uuid;
 use super::CommandResult;
 use crate::catalog::COPIES;
 use crate::command::{CommandResponse, Refusal};
-use crate::state::{Handover, HandoverStage, ImageKey, State, Version, Volume, VolumeStep, Volumes, Writer};
+use crate::state::format::WITH_KEY_REMOVAL;
+use crate::state::{Checkpointed, Handover, HandoverStage, ImageKey, State, Version, Volume, VolumeStep, Volumes, Writer};
 
 /// Maximum number of volumes, whose records every node keeps in memory.
 const VOLUMES_MAX: usize = 10_000;
@@ -24,7 +25,9 @@ pub(super) fn step(state: &mut State, tenant: &Tenant, node: NodeId, step: &Volu
     if !is_allowed {
         return Err(Refusal::VolumeChanged);
     }
-    let Volumes { named, versions } = &mut state.volumes;
+    state.has_format_7_entries |= matches!(step, VolumeStep::Keep { .. });
+
+    let Volumes { named, versions, checkpointed } = &mut state.volumes;
     let key = |digest: &Digest| ImageKey { tenant: tenant.clone(), digest: *digest };
     let of = |name: &Name| (tenant.clone(), name.clone());
     let unknown = |name: &Name| Refusal::UnknownVolume(name.clone());
@@ -49,6 +52,7 @@ pub(super) fn step(state: &mut State, tenant: &Tenant, node: NodeId, step: &Volu
             let volume = named.get(&of(name)).filter(|volume| volume.id == *id).ok_or_else(|| unknown(name))?;
             volume.writer.map_or(Ok(()), |writer| Err(is_locked(name, writer)))?;
             named.remove(&of(name));
+            checkpointed.retain(|other| other.volume != *id);
         }
         VolumeStep::Lock { name, machine, digest } | VolumeStep::Relock { name, machine, digest } => {
             let volume = named.get_mut(&of(name)).ok_or_else(|| unknown(name))?;
@@ -58,6 +62,7 @@ pub(super) fn step(state: &mut State, tenant: &Tenant, node: NodeId, step: &Volu
                 return Err(Refusal::VolumeChanged);
             }
             volume.writer = Some(Writer { node, machine: *machine });
+            checkpointed.retain(|other| other.volume != volume.id || other.machine == *machine);
         }
         VolumeStep::Commit { name, machine, .. } | VolumeStep::Unlock { name, machine } => {
             let volume = named.get_mut(&of(name)).filter(|volume| volume.writer == Some(Writer { node, machine: *machine }));
@@ -77,6 +82,17 @@ pub(super) fn step(state: &mut State, tenant: &Tenant, node: NodeId, step: &Volu
         VolumeStep::Copied(digest) => _ = versions.get_mut(&key(digest)).ok_or(Refusal::VolumeChanged)?.copies.insert(node),
         VolumeStep::Uses(digest, true) => _ = versions.get_mut(&key(digest)).ok_or(Refusal::VolumeChanged)?.users.insert(node),
         VolumeStep::Uses(digest, false) => _ = versions.get_mut(&key(digest)).map(|version| version.users.remove(&node)),
+        VolumeStep::Keep { name, digest, data_bytes } => {
+            // The volume may have been removed since the freeze.
+            let id = named.get(&of(name)).map_or(Uuid::nil(), |volume| volume.id);
+            add_copy(versions, key(digest), id, *data_bytes, node).users.insert(node);
+        }
+        VolumeStep::Checkpoint { name, machine, digest } => {
+            let volume = named.get(&of(name)).filter(|volume| volume.writer == Some(Writer { node, machine: *machine }));
+            let volume = volume.filter(|_| versions.contains_key(&key(digest))).ok_or(Refusal::VolumeChanged)?;
+            checkpointed.insert(Checkpointed { volume: volume.id, machine: *machine, version: key(digest) });
+            state.has_format_7_entries = true;
+        }
     }
     prune(&mut state.volumes);
     Ok(CommandResponse::Done)
@@ -97,15 +113,34 @@ pub(super) fn return_locks(state: &mut State, Handover { machine, from, to, .. }
     }
 }
 
-fn add_copy(versions: &mut BTreeMap<ImageKey, Version>, key: ImageKey, volume: Uuid, data_bytes: u64, node: NodeId) {
-    versions.entry(key).or_insert(Version { volume, data_bytes, ..Version::default() }).copies.insert(node);
+fn add_copy(
+    versions: &mut BTreeMap<ImageKey, Version>,
+    key: ImageKey,
+    volume: Uuid,
+    data_bytes: u64,
+    node: NodeId,
+) -> &mut Version {
+    let version = versions.entry(key).or_insert(Version { volume, data_bytes, ..Version::default() });
+    version.copies.insert(node);
+    version
+}
+
+/// Returns whether a lock stays when its node leaves the cluster. A paused machine has published all its writes, so it needs only
+/// a copy of them on another node. Nodes of older releases would end the lock.
+fn outlasts_its_node(state: &State, tenant: &Tenant, volume: &Volume) -> bool {
+    let Some(Writer { node, machine }) = volume.writer else { return false };
+    let has_other_copy = |version: &Version| version.copies.iter().any(|copy| *copy != node);
+
+    state.paused.contains_key(&machine)
+        && state.volumes.version(tenant, volume.digest).is_some_and(has_other_copy)
+        && state.node_older_than(WITH_KEY_REMOVAL).is_none()
 }
 
 /// Checks that no volume would lose data if `node` left the cluster.
 pub(super) fn check_copies(state: &State, node: NodeId) -> Result<(), Refusal> {
     let is_alone = |version: &Version| version.copies.iter().eq([&node]);
     let needs_node = |((tenant, _), volume): &(&(Tenant, Name), &Volume)| {
-        volume.writer.is_some_and(|writer| writer.node == node)
+        volume.writer.is_some_and(|writer| writer.node == node) && !outlasts_its_node(state, tenant, volume)
             || state.volumes.version(tenant, volume.digest).is_some_and(is_alone)
     };
     let name = state.volumes.named.iter().find(needs_node).map(|((_, name), _)| name.clone());
@@ -114,17 +149,24 @@ pub(super) fn check_copies(state: &State, node: NodeId) -> Result<(), Refusal> {
     if is_needed { Err(Refusal::HasVolume { node, name }) } else { Ok(()) }
 }
 
-/// Passes what a node has to the ID under which it continues. Without a successor its locks end, and a volume whose current version
-/// only that node had returns to its fallback.
+/// Passes what a node has to the ID under which it continues. Without a successor the locks of its running machines end, and a
+/// volume whose current version only that node had returns to its fallback.
 pub(super) fn hand_over(state: &mut State, old: NodeId, successor: Option<NodeId>) {
-    let Volumes { named, versions } = &mut state.volumes;
+    let mut kept_locks = BTreeSet::new();
+    for ((tenant, _), volume) in &state.volumes.named {
+        if successor.is_none() && outlasts_its_node(state, tenant, volume) {
+            kept_locks.insert(volume.id);
+        }
+    }
+
+    let Volumes { named, versions, .. } = &mut state.volumes;
     for nodes in versions.values_mut().flat_map(|version| [&mut version.copies, &mut version.users]) {
         if nodes.remove(&old) {
             nodes.extend(successor);
         }
     }
     for ((tenant, _), volume) in named {
-        if let Some(writer) = volume.writer.filter(|writer| writer.node == old) {
+        if let Some(writer) = volume.writer.filter(|writer| writer.node == old && !kept_locks.contains(&volume.id)) {
             volume.writer = successor.map(|node| Writer { node, ..writer });
         }
         if versions.get(&ImageKey { tenant: tenant.clone(), digest: volume.digest }).is_none_or(|of| of.copies.is_empty()) {
@@ -135,7 +177,7 @@ pub(super) fn hand_over(state: &mut State, old: NodeId, successor: Option<NodeId
 }
 
 /// Advances each fallback to the newest version with enough copies, and drops the versions that nothing refers to.
-fn prune(Volumes { named, versions }: &mut Volumes) {
+fn prune(Volumes { named, versions, checkpointed }: &mut Volumes) {
     let mut needed = BTreeSet::new();
     for ((tenant, _), volume) in named {
         let key = |digest: Digest| ImageKey { tenant: tenant.clone(), digest };
@@ -148,4 +190,5 @@ fn prune(Volumes { named, versions }: &mut Volumes) {
         needed.extend([volume.digest].into_iter().chain(volume.fallback).chain(volume.pending).map(key));
     }
     versions.retain(|key, version| needed.contains(key) || !version.users.is_empty());
+    checkpointed.retain(|checkpointed| versions.contains_key(&checkpointed.version));
 }

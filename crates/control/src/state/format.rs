@@ -8,7 +8,7 @@
 //! | 4 | checkpoints, claims, handovers | those, the byte 4, the paused machines, the volumes, and the histories |
 //! | 5 | quotas, secrets | those, the byte 5, the parts of format 4, and the tenants |
 //! | 6 | trimming, later copies of outputs, outputs of stopped tasks, restores, pools, records | those, the byte 6, the parts of format 5, those copies, the last recovery, the pools, and the records |
-//! | 7 | the removal of idempotency keys | those, the byte 7, and the parts of format 6 |
+//! | 7 | the removal of idempotency keys; copies and checkpoints of machines that write to volumes | those, the byte 7, the parts of format 6, and the versions of those checkpoints |
 //!
 //! A state is written in the oldest format that can hold it. It must come last in any encoding that contains one.
 
@@ -32,8 +32,8 @@ pub const WITH_HISTORIES: u8 = 4;
 pub const WITH_TENANTS: u8 = 5;
 /// The first format with the steps of the catalog.
 pub const WITH_CATALOG: u8 = 6;
-/// The first format that removes idempotency keys. Nodes that read it also let machines wait for the capacity of tasks, and
-/// keep the copies of related images together.
+/// The first format that removes idempotency keys. Nodes that read it also let machines wait for the capacity of tasks,
+/// keep the copies of related images together, and fork the images of machines that write to volumes.
 pub const WITH_KEY_REMOVAL: u8 = 7;
 /// The newest format, which this version announces.
 pub const NEWEST: u8 = WITH_KEY_REMOVAL;
@@ -42,7 +42,7 @@ impl State {
     /// Returns the oldest format that can hold this state. A node that does not read it cannot replicate the log.
     #[must_use]
     pub fn format(&self) -> u8 {
-        if self.has_removed_keys {
+        if self.has_format_7_entries {
             WITH_KEY_REMOVAL
         } else if !self.output_copies.is_empty()
             || self.recovered_by.is_some()
@@ -104,8 +104,14 @@ impl Serialize for State {
             WITH_VOLUMES => (first, WITH_VOLUMES, paused, volumes).serialize(to),
             WITH_HISTORIES => (first, WITH_HISTORIES, paused, volumes, histories).serialize(to),
             WITH_TENANTS => (first, WITH_TENANTS, paused, volumes, histories, tenants).serialize(to),
+            WITH_CATALOG => {
+                (first, WITH_CATALOG, paused, volumes, histories, tenants, output_copies, recovered_by, pools, records)
+                    .serialize(to)
+            }
             format => {
-                (first, format, paused, volumes, histories, tenants, output_copies, recovered_by, pools, records).serialize(to)
+                let versions = &volumes.checkpointed;
+                (first, format, paused, volumes, histories, tenants, output_copies, recovered_by, pools, records, versions)
+                    .serialize(to)
             }
         }
     }
@@ -113,7 +119,7 @@ impl Serialize for State {
 
 impl<'de> Deserialize<'de> for State {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        from.deserialize_tuple(10, Parts)
+        from.deserialize_tuple(11, Parts)
     }
 }
 
@@ -149,7 +155,10 @@ impl<'de> Visitor<'de> for Parts {
             state.pools = parts.next_element()?.ok_or_else(|| Error::invalid_length(8, &self))?;
             state.records = parts.next_element()?.ok_or_else(|| Error::invalid_length(9, &self))?;
         }
-        state.has_removed_keys = format >= WITH_KEY_REMOVAL;
+        if format >= WITH_KEY_REMOVAL {
+            state.volumes.checkpointed = parts.next_element()?.ok_or_else(|| Error::invalid_length(10, &self))?;
+            state.has_format_7_entries = true;
+        }
         Ok(state)
     }
 }

@@ -36,7 +36,7 @@ pub use table::Table;
 pub use tasks::{Counts, Outcome, Output, Task, Tasks};
 pub use tenant::{Quota, Secrets, StoredSecret, TenantStep, Tenants};
 pub use user::{Level, Rights, User};
-pub use volume::{Version, Volume, VolumeStep, Volumes, Writer};
+pub use volume::{Checkpointed, Version, Volume, VolumeStep, Volumes, Writer};
 
 /// The replicated state of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,9 +92,9 @@ pub struct State {
     /// Values that clients share.
     #[serde(skip)]
     pub records: Records,
-    /// Whether the log has removed idempotency keys, which nodes of older releases cannot replay.
+    /// Whether the log has had entries of format 7, which nodes of older releases cannot replay.
     #[serde(skip)]
-    pub has_removed_keys: bool,
+    pub has_format_7_entries: bool,
 }
 
 /// The cached response to a request with an idempotency key.

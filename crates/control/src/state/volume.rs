@@ -21,6 +21,20 @@ pub struct Volumes {
     pub named: BTreeMap<(Tenant, Name), Volume>,
     /// The versions that a volume points at, or that a node uses.
     pub versions: BTreeMap<ImageKey, Version>,
+    /// The versions that a rollback may return a volume to. Log format 7 encodes them after the other parts of the state.
+    #[serde(skip)]
+    pub checkpointed: BTreeSet<Checkpointed>,
+}
+
+/// The version of a volume at a checkpoint of its writer. It is listed until another machine locks the volume.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Checkpointed {
+    /// The ID of the volume.
+    pub volume: Uuid,
+    /// The writer.
+    pub machine: MachineId,
+    /// The version.
+    pub version: ImageKey,
 }
 
 /// A volume.
@@ -85,6 +99,10 @@ pub enum VolumeStep {
     Uses(Digest, bool),
     /// Like `Lock`, by the node that has taken a moving or paused machine, which may hold the lock on another node. Log format 6.
     Relock { name: Name, machine: MachineId, digest: Digest },
+    /// The node has and uses a version at which it has frozen the volume's writer. It need not become current. Log format 7.
+    Keep { name: Name, digest: Digest, data_bytes: u64 },
+    /// The writer has a checkpoint at this version. Log format 7.
+    Checkpoint { name: Name, machine: MachineId, digest: Digest },
 }
 
 impl Volumes {
@@ -92,6 +110,15 @@ impl Volumes {
     #[must_use]
     pub fn get(&self, name: &FullName) -> Option<&Volume> {
         self.named.get(&(name.tenant.clone(), name.name.clone()))
+    }
+
+    /// Whether returning a volume to a version would undo no writes but those of `machine`.
+    #[must_use]
+    pub fn may_revert(&self, name: &FullName, machine: MachineId, digest: Digest) -> bool {
+        let version = ImageKey { tenant: name.tenant.clone(), digest };
+        self.get(name).is_some_and(|volume| {
+            volume.digest == digest || self.checkpointed.contains(&Checkpointed { volume: volume.id, machine, version })
+        })
     }
 
     /// Looks up a version.

@@ -167,12 +167,17 @@ impl Cluster {
         self.run(Command::Report { node: node(on), incarnation, progress, gone, ended, local: None })
     }
 
-    /// Has all nodes announce the newest log format.
+    /// Has all nodes announce the log format of the catalog.
     pub(crate) fn upgrade(&mut self) {
-        use control::state::format::{LOG_FORMAT, WITH_CATALOG};
+        self.upgrade_to(control::state::format::WITH_CATALOG);
+    }
+
+    /// Has all nodes announce a log format.
+    pub(crate) fn upgrade_to(&mut self, format: u8) {
+        use control::state::format::LOG_FORMAT;
         for (id, known) in &self.state.nodes.clone() {
             let mut facts = known.facts.clone();
-            facts.labels.insert(LOG_FORMAT.to_owned(), WITH_CATALOG.to_string());
+            facts.labels.insert(LOG_FORMAT.to_owned(), format.to_string());
             self.run(Command::Register { node: *id, incarnation: known.incarnation, facts, images: Vec::new() }).unwrap();
         }
     }

@@ -4,9 +4,10 @@ use control::State;
 use control::catalog::plan::awaited_copies;
 use control::command::{Command, CommandResponse, Refusal};
 use control::state::VolumeStep::{self, Copied, Uses};
+use control::state::format::WITH_KEY_REMOVAL;
 use control::state::node::STORE_FREE;
 use control::state::{HandoverStage, HistoryStep, PauseStep, Role, Volume};
-use types::{Digest, DiskSize, MachineId, Name, Tenant};
+use types::{Digest, DiskSize, FullName, MachineId, Name, Tenant};
 use uuid::Uuid;
 
 use super::{Cluster, node};
@@ -214,6 +215,52 @@ fn volume_of_a_paused_machine_stays_locked_and_unchanged() {
     cluster.lose(3);
     pause(&mut cluster, 1, PauseStep::Remove);
     assert_eq!(volume(&cluster).writer, None, "a kill ends the lock without its node");
+}
+
+#[test]
+fn lock_of_a_paused_machine_outlasts_its_node_unless_the_writes_are_lost() {
+    for (format, is_copied, is_kept) in [(WITH_KEY_REMOVAL, true, true), (WITH_KEY_REMOVAL, false, false), (6, true, false)] {
+        let mut cluster = with_volume();
+        cluster.upgrade_to(format);
+        step(&mut cluster, 2, lock(7, 1)).unwrap();
+        step(&mut cluster, 2, commit(7, 2)).unwrap();
+        if is_copied {
+            step(&mut cluster, 3, Copied(version(2))).unwrap();
+        }
+        let pause = |node, step| Command::Pause { machine: machine(7), image: super::key(9), node, step };
+        cluster.run(pause(node(2), PauseStep::Add { copies: vec![node(2), node(3)], record: String::new().into() })).unwrap();
+        cluster.run(pause(node(2), PauseStep::GiveBack)).unwrap();
+
+        cluster.run(Command::Revoke { node: node(2) }).unwrap();
+        assert_eq!(volume(&cluster).writer.is_some(), is_kept, "format {format}, copied: {is_copied}");
+        cluster.run(pause(node(3), PauseStep::Remove)).unwrap();
+        assert_eq!(volume(&cluster).writer, None);
+    }
+}
+
+#[test]
+fn volume_may_return_to_a_checkpoint_until_another_machine_locks_it() {
+    let mut cluster = with_volume();
+    let full_name = FullName { tenant: Tenant::default(), name: name() };
+    let checkpoint = |by| VolumeStep::Checkpoint { name: name(), machine: machine(by), digest: version(2) };
+    let may_revert = |cluster: &Cluster, by| cluster.state.volumes.may_revert(&full_name, machine(by), version(2));
+
+    step(&mut cluster, 2, lock(7, 1)).unwrap();
+    assert!(step(&mut cluster, 2, checkpoint(7)).is_err(), "the version is unknown");
+    step(&mut cluster, 2, VolumeStep::Keep { name: name(), digest: version(2), data_bytes: 1 }).unwrap();
+    assert_eq!((volume(&cluster).digest, versions(&cluster)), (version(1), vec![1, 2]));
+    assert!(step(&mut cluster, 2, checkpoint(8)).is_err() && !may_revert(&cluster, 7));
+
+    for allowed in [checkpoint(7), commit(7, 3), unlock(7), lock(7, 3), unlock(7)] {
+        step(&mut cluster, 2, allowed).unwrap();
+        assert!(may_revert(&cluster, 7) && !may_revert(&cluster, 8));
+    }
+    assert_eq!(postcard::from_bytes::<State>(&postcard::to_stdvec(&cluster.state).unwrap()).unwrap(), cluster.state);
+
+    step(&mut cluster, 2, lock(8, 3)).unwrap();
+    assert!(!may_revert(&cluster, 7));
+    step(&mut cluster, 2, Uses(version(2), false)).unwrap();
+    assert!(!versions(&cluster).contains(&2));
 }
 
 #[test]
