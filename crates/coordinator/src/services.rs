@@ -6,6 +6,7 @@ use std::time::Duration;
 use backup::Backups;
 use builds::Builds;
 use jobs::service::Jobs;
+use machines::attachments::Attachments;
 use machines::checkpoints::Checkpoints;
 use machines::claims::EffectClaims;
 use machines::fork::Forks;
@@ -86,6 +87,7 @@ pub struct Services {
     pub forks: Arc<Forks>,
     pub pauses: Arc<Pauses>,
     pub machines: Arc<Machines>,
+    pub attachments: Arc<Attachments>,
     pub moves: Arc<Moves>,
     pub rollbacks: Arc<Rollbacks>,
     pub merges: Arc<Merges>,
@@ -114,25 +116,27 @@ impl Services {
         let paused = PausedImages::new(&local);
         let importer = Importer::new(&local, &files, &paused);
         let bucket = BucketTier::new(&local, &importer);
-        let templates = Templates::new(&local, &quotas, &files, &bucket, &importer);
+        let volumes = Volumes::new(&local, &quotas, &files, &bucket, &importer);
+        let templates = Templates::new(&local, &quotas, &files, &bucket, &importer, &volumes);
         let images = Images::new(&local, &quotas, &templates);
         let tags = Tags::new(&local, &templates, &images);
         let registries = Registries::new(&local, &quotas, &templates, &importer);
         let bases = Bases::new(&local, &templates);
         let store = StoreAdmin::new(&local, &files, &bucket, &bases, &images);
-        let volumes = Volumes::new(&local, &quotas, &files, &bucket, &importer);
         let locator = Locator::new(&local);
         let programs = Programs::new(&local, &locator);
         let histories = Histories::new(&local, &locator);
-        let checkpoints = Checkpoints::new(&local, &quotas, &templates, &histories);
+        let checkpoints = Checkpoints::new(&local, &quotas, &templates, &volumes, &histories);
         let claims = EffectClaims::new(&local, &histories);
         let networks = Networks::new(&local);
         let forks =
             Forks::new(&local, &quotas, &secrets, &templates, &images, &volumes, &locator, &checkpoints, &programs, &networks);
         let pauses = Pauses::new(&local, &quotas, &files, &paused, &bucket, &locator, &checkpoints, &volumes, &forks);
         let machines = Machines::new(&local, &secrets, &locator, &checkpoints, &pauses);
+        let attachments = Attachments::new(&local, &quotas, &volumes, &locator, &machines);
         let moves = Moves::new(&local, &histories, &checkpoints, &volumes, &forks);
-        let rollbacks = Rollbacks::new(&local, &images, &locator, &histories, &checkpoints, &forks, &machines, &moves);
+        let rollbacks =
+            Rollbacks::new(&local, &images, &volumes, &locator, &histories, &checkpoints, &forks, &machines, &moves);
         let inspector = Inspector::new(&local, &locator, &histories, &checkpoints, &forks, &machines);
         let merges = Merges::new(&local, &quotas, &templates, &images, &histories, &checkpoints, &inspector);
         let history_requests = HistoryRequests::new(&local, &moves, &rollbacks, &inspector, &merges);
@@ -179,6 +183,7 @@ impl Services {
             forks,
             pauses,
             machines,
+            attachments,
             moves,
             rollbacks,
             merges,

@@ -16,6 +16,7 @@ use node::{MachineGuard, NodeError, ShortId};
 use serde::{Deserialize, Serialize};
 use storage::paused::{entry, record_of};
 use storage::templates::Templates;
+use storage::volumes::Volumes;
 use tenants::quotas::Quotas;
 use types::{FullName, MachineId, Secret, Tenant};
 use uuid::Uuid;
@@ -51,6 +52,13 @@ struct WithRecord {
 
 fn encode(history: &History, record: Option<&Record>) -> Secret {
     serde_json::to_string(&Encoded { history, record }).expect("a history and a record serialize to JSON").into()
+}
+
+/// Returns a later record for a checkpoint. The volumes stay those of its `own` record, since its image has mounted them.
+fn with_volumes_of(own: Record, later: &Record) -> Record {
+    let mut record = Record { written_versions: own.written_versions, ..later.clone() };
+    record.terms.volumes = own.terms.volumes;
+    record
 }
 
 /// Returns the record of a checkpoint's machine. Older versions saved none, and tasks and temporary machines have none.
@@ -97,6 +105,7 @@ pub struct Checkpoints {
     local: Arc<LocalNode>,
     quotas: Arc<Quotas>,
     templates: Arc<Templates>,
+    volumes: Arc<Volumes>,
     histories: Arc<Histories>,
 }
 
@@ -107,12 +116,14 @@ impl Checkpoints {
         local: &Arc<LocalNode>,
         quotas: &Arc<Quotas>,
         templates: &Arc<Templates>,
+        volumes: &Arc<Volumes>,
         histories: &Arc<Histories>,
     ) -> Arc<Self> {
         Arc::new(Self {
             local: local.clone(),
             quotas: quotas.clone(),
             templates: templates.clone(),
+            volumes: volumes.clone(),
             histories: histories.clone(),
         })
     }
@@ -136,6 +147,7 @@ impl Checkpoints {
         run_to_completion(async move {
             let guard = this.histories.locator().lock_here(id).await?;
             let machine = this.local.machine(id)?;
+            this.volumes.check_copyable(&machine).await?;
             this.quotas.check_storage_quota(&machine.tenant).await?;
             this.local.until_settled(machine.image).await?;
             // After a crash, the checkpoint can be rolled back to and merged, but the state at the branch is gone.
@@ -143,12 +155,17 @@ impl Checkpoints {
             let event = Event { message, ..history::event(EventKind::Checkpoint, id, None) };
             let (tenant, name) = (machine.tenant.clone(), names::checkpoint(&machine.tenant, event.id));
             let named = name.clone();
-            let record = machine.purpose.is_user().then(|| machine.record());
+            let mut record = machine.purpose.is_user().then(|| machine.record());
             let saving = this.templates.make_image(&name, move |service| {
                 let history = service.machines().history_of(&machine);
-                service.admit_snapshot(id).and_then(|()| service.snapshot(id, &named)).map(|_| history)
+                service.admit_snapshot(id)?;
+                Ok((history, service.snapshot(id, &named)?.image.facts.volumes))
             });
-            let history = history::with_event(&saving.await?, event.clone());
+            let (history, mounts) = saving.await?;
+            let history = history::with_event(&history, event.clone());
+            if let Some(record) = &mut record {
+                this.volumes.local_volumes()?.record_checkpoint(record, &mounts).await?;
+            }
             this.add_checkpoint(event.id, tenant, Some(id), encode(&history, record.as_ref())).await?;
             if let Err(ended) = this.local.service().machines().add_event(&guard, event.clone(), &[]) {
                 // The request fails, so it must not leave a checkpoint.
@@ -207,7 +224,7 @@ impl Checkpoints {
             // Lifetimes change often, and a write delays a checkpoint's expiry. A restore reads only the newest checkpoint.
             let needs_lifetime = newest == Some(view.id) && old.terms.lifetime_ms != record.terms.lifetime_ms;
             if needs_lifetime || old.terms.egress != record.terms.egress {
-                self.add_checkpoint(view.id, tenant, Some(id), encode(&history, Some(&record))).await?;
+                self.add_checkpoint(view.id, tenant, Some(id), encode(&history, Some(&with_volumes_of(old, &record)))).await?;
             }
         }
         Ok(())
@@ -231,9 +248,10 @@ impl Checkpoints {
         if let [newest, previous] = last_two.as_slice()
             && newest.view.id == removed.id
             && let Some(record) = record_in(state, removed.id)
-            && record_in(state, previous.view.id).is_some_and(|old| old.terms.lifetime_ms != record.terms.lifetime_ms)
+            && let Some(old) = record_in(state, previous.view.id)
+            && old.terms.lifetime_ms != record.terms.lifetime_ms
         {
-            let encoded = encode(&previous.history, Some(&record));
+            let encoded = encode(&previous.history, Some(&with_volumes_of(old, &record)));
             self.add_checkpoint(previous.view.id, previous.tenant.clone(), Some(removed.machine), encoded).await?;
         }
         Ok(())

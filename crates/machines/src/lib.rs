@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 mod arrivals;
+pub mod attachments;
 pub mod checkpoints;
 pub mod claims;
 mod error;

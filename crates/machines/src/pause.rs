@@ -1,7 +1,7 @@
 //! Pausing and resuming machines (decision 44).
 //!
 //! ```text
-//!  pause    stop ─▶ save ─▶ a second node saves ─▶ log: Add (taken) ─▶ kill ─▶ log: GiveBack
+//!  pause    flush its volumes ─▶ stop ─▶ save ─▶ publish them ─▶ a second node saves ─▶ log: Add (taken) ─▶ kill ─▶ log: GiveBack
 //!  resume   log: Take ─▶ verify ─▶ load ─▶ fork under its ID ─▶ log: Remove ─▶ each node deletes its file
 //! ```
 //!
@@ -176,6 +176,7 @@ impl Pauses {
                 (None, None) => {
                     let others = Catalog::of(&state).nodes_for_machine(id, &copies, None);
                     let mut nodes: Vec<NodeId> = holders.iter().copied().chain(others).collect();
+                    nodes.sort_by_key(|node| missing_volumes(&state, &found.record, *node));
                     sort_by_room(&state, &found.record, &mut nodes);
 
                     // A node is tried once, and a closed one may be open again after a wait on another.
@@ -264,7 +265,10 @@ impl Pauses {
             // Clients know this refusal by another code than that of a move or a rollback.
             return Err(OperationError::new(ErrorCode::BadRequest, error.to_string(), error.remedy()));
         }
-        self.local.service().machines().check_copyable(id)?;
+        let volumes = self.volumes.local_volumes()?;
+        if machine.writes_to_volume() {
+            volumes.check_handover()?;
+        }
         self.quotas.check_storage_quota(&machine.tenant).await?;
         let mut transition = self.local.service().begin(guard, Step::Pause)?;
         let mut record = machine.record();
@@ -275,8 +279,10 @@ impl Pauses {
         drop(machine);
         let hold = self.files.executor()?.hold(Scope::Paused(id)).await;
         let saving = self.local.change(guard, move |service, guard| {
-            let image = service.stop_and_save(guard)?;
             let machines = service.machines();
+            // The saved memory has every write, but a machine that is killed while it is paused leaves only its volumes.
+            let _held = machines.hold_volumes(id)?;
+            let image = service.stop_and_save(guard)?;
             Ok((image, machines.known(id).map(|machine| machines.history_of(&machine))))
         });
         let image;
@@ -284,6 +290,10 @@ impl Pauses {
             Ok(saved) => saved,
             Err(error) => return self.local.cancel_with(transition, error.into()).await,
         };
+        if let Err(error) = Box::pin(volumes.publish_written(&mut record)).await {
+            self.paused.unload(&image).await;
+            return self.local.cancel_with(transition, error).await;
+        }
         record.saved_bytes = self.local.store().entry(&names::paused(id, &image)).map(|entry| entry.data_bytes);
         let mut copies = vec![member.node()];
         let candidates = Catalog::of(&state).nodes_for_second_copy(id, member.node(), base.as_ref());
@@ -304,6 +314,7 @@ impl Pauses {
             return self.local.cancel_with(transition, error.into()).await;
         }
         transition.finish();
+        volumes.forget_written(id, &record.terms).await;
         if self.local.change_unlimited(guard, Service::leave).await? == Some(Reason::Killed) {
             self.paused.commit_step_definitely(id, &image, PauseStep::Remove).await?;
             return Err(NodeError::Ended {
@@ -448,6 +459,10 @@ impl Pauses {
                 Ok(Vec::from_iter(machines.known(id).as_ref().map(Machine::record).or(saved)))
             }
             MachineRequest::ForgetEnded(id) => Ok(Vec::from_iter(self.locator.forget_ended_here(id).await)),
+            MachineRequest::CatchUp => {
+                self.local.member()?.read().await?;
+                Ok(Vec::new())
+            }
             MachineRequest::ListResuming => {
                 Ok(self.resuming.lock().iter().filter_map(Weak::upgrade).map(Arc::unwrap_or_clone).collect())
             }
@@ -551,6 +566,12 @@ pub(crate) fn event(kind: &str, lifecycle: Lifecycle, record: &Record) -> Cluste
         labels,
         ..ClusterEvent::new(kind, Some(&record.tenant))
     }
+}
+
+/// Returns the number of a paused machine's writable volumes that a node would have to copy.
+fn missing_volumes(state: &State, record: &Record, node: NodeId) -> usize {
+    let versions = record.written_versions.values().filter_map(|digest| state.volumes.version(&record.tenant, *digest));
+    versions.filter(|version| !version.copies.contains(&node)).count()
 }
 
 /// While jobs run, puts the nodes first on which a machine waits least for their tasks.

@@ -36,11 +36,13 @@ use node::settings::Record;
 use node::{MachineGuard, NodeError, Service, ShortId, history};
 use storage::images::Images;
 use storage::saved::SavedMachine;
+use storage::volumes::{Revert, Volumes};
 use tokio::time::Instant;
-use types::{MachineId, NodeId};
+use types::{FullName, MachineId, NodeId};
 use uuid::Uuid;
 
 use crate::POLL_INTERVAL;
+use crate::attachments::{release_detached, written_names};
 use crate::checkpoints::{Checkpoints, Saved, checkpoints_of, find_checkpoint, record_in};
 use crate::claims::claims_of;
 use crate::error::{HistoryError, check_own};
@@ -131,6 +133,7 @@ impl Restore {
 pub struct Rollbacks {
     local: Arc<LocalNode>,
     images: Arc<Images>,
+    volumes: Arc<Volumes>,
     locator: Arc<Locator>,
     histories: Arc<Histories>,
     checkpoints: Arc<Checkpoints>,
@@ -146,6 +149,7 @@ impl Rollbacks {
     pub fn new(
         local: &Arc<LocalNode>,
         images: &Arc<Images>,
+        volumes: &Arc<Volumes>,
         locator: &Arc<Locator>,
         histories: &Arc<Histories>,
         checkpoints: &Arc<Checkpoints>,
@@ -156,6 +160,7 @@ impl Rollbacks {
         Arc::new(Self {
             local: local.clone(),
             images: images.clone(),
+            volumes: volumes.clone(),
             locator: locator.clone(),
             histories: histories.clone(),
             checkpoints: checkpoints.clone(),
@@ -169,7 +174,8 @@ impl Rollbacks {
     /// node has is restored, by default from its newest checkpoint.
     ///
     /// # Errors
-    /// Fails if the checkpoint is not found, or this node has no room for it. The machine then keeps running.
+    /// Fails if the checkpoint is not found, if this node has no room for it, or if another machine has written to its volumes
+    /// since. The machine then keeps running.
     pub async fn roll_back(
         self: &Arc<Self>,
         caller: &Caller,
@@ -186,9 +192,6 @@ impl Rollbacks {
             let guard = this.locator.lock_here(id).await?;
             let (machine, state) = (this.local.machine(id)?, this.local.member()?.read().await?);
             check_own(&machine, "roll back")?;
-            if machine.writes_to_volume() {
-                return Err(HistoryError::Unfit { action: "roll back", id, why: "it writes to a volume" }.into());
-            }
             let last = machine.history.events.iter().rfind(|event| event.kind == EventKind::Checkpoint);
             let wanted =
                 checkpoint.or(last.map(|event| event.id.to_string())).ok_or_else(|| no_default_checkpoint(&state, id))?;
@@ -225,10 +228,19 @@ impl Rollbacks {
     ) -> Result<Vec<Effect>, OperationError> {
         let id = machine.forked.id;
         let _networks = self.forks.networks.admit_successor(&machine.record()).await?;
+        let reverts = self.prepare_reverts(id, saved).await?;
+        let written = written_names(&machine)?;
         if machine.is_live() {
             self.forks.make_room_for_successor(machine.claim_bytes).await?;
-            // The two states never run at the same time.
-            self.local.change(guard, Service::stop_vcpus).await?;
+
+            // A volume that was attached after the checkpoint keeps all writes. The others need no guest that responds.
+            let needs_flush = written.iter().any(|name| reverts.iter().all(|revert| revert.name() != name));
+            let stopping = self.local.change(guard, move |service, guard| {
+                let _held = needs_flush.then(|| service.machines().hold_volumes(id)).transpose()?;
+                // The two states never run at the same time.
+                service.stop_vcpus(guard)
+            });
+            stopping.await?;
         }
         let successor = self.fork_checkpoint(&machine.record(), saved, machine.is_live()).await?;
         let past = history_after(id, saved, &[]);
@@ -238,7 +250,37 @@ impl Rollbacks {
             let history = History { effects: history::union(&current, &past.effects), ..past };
             service.take_over(guard, &machine, successor, history).map(|()| effects)
         });
-        Ok(replacing.await??)
+        let effects = replacing.await??;
+        self.finish_volumes(guard, reverts, written).await?;
+        Ok(effects)
+    }
+
+    /// Locks the volumes that a machine wrote to at a checkpoint. Those in the checkpoint of another machine stay `cow`.
+    async fn prepare_reverts(&self, id: MachineId, saved: &Saved) -> Result<Vec<Revert>, OperationError> {
+        // The caller has found the checkpoint in the local replica.
+        let Some(record) = record_in(&self.local.stale_state(), saved.view.id).filter(|record| record.id == id) else {
+            return Ok(Vec::new());
+        };
+        Box::pin(self.volumes.local_volumes()?.prepare_reverts(&record)).await
+    }
+
+    /// Gives a machine that has been rolled back the volumes of its checkpoint, and releases the others that it wrote to `before`.
+    async fn finish_volumes(
+        &self,
+        guard: &MachineGuard,
+        reverts: Vec<Revert>,
+        before: Vec<FullName>,
+    ) -> Result<(), OperationError> {
+        let mut reverted = Ok(());
+        for revert in reverts {
+            let result = self.volumes.local_volumes()?.revert(guard, revert).await;
+            reverted = reverted.and(result);
+        }
+
+        if let Err(error) = Box::pin(release_detached(&self.local, &self.volumes, guard, before)).await {
+            tracing::warn!(machine = %guard.id(), %error, "cannot unlock a volume after a rollback; will retry");
+        }
+        reverted
     }
 
     /// Forks a checkpoint on this node, as the successor of a machine. That of a live machine needs no quota of its own.
@@ -426,12 +468,14 @@ impl Rollbacks {
         let Restore { record, newest, target } = Restore::of(&state, &self.local.caller(), id, Some(&checkpoint.to_string()))?;
         let _name = self.reserve_name(&record).await?;
         let _networks = self.forks.networks.admit_successor(&record).await?;
+        let reverts = self.prepare_reverts(id, &target).await?;
         let successor = self.fork_checkpoint(&record, &target, false).await?;
         let history = history_after(id, &target, &newest.history.effects);
         let transition = self.local.service().begin_arrival(&guard);
         let restoring =
             self.local.change_unlimited(&guard, move |service, guard| service.restore(guard, &record, successor, history));
         restoring.await??;
+        self.finish_volumes(&guard, reverts, Vec::new()).await?;
         transition.finish();
         tracing::info!(machine = %id, %checkpoint, "restored");
         Ok(())

@@ -22,6 +22,7 @@ use membership::capacity::Phase;
 use membership::directory::StopReport;
 use membership::{LocalNode, Membership, OperationError};
 use node::registry::Machine;
+use node::service::volumes::HeldVolumes;
 use node::{MachineGuard, Service};
 use parking_lot::Mutex;
 use storage::saved::{RecordedMachine, SavedMachine};
@@ -261,19 +262,32 @@ impl Shutdown {
         // A drain or a user may have moved, paused or killed it meanwhile.
         let guard = self.lock(stop, id).await?;
         let Some(machine) = self.local.service().machines().known(id).filter(is_preserved) else { return Ok(()) };
-        let needs_sync = machine.writes_to_volume() && !machine.is_stopped;
+        let needs_sync = machine.writes_to_volume();
         drop(machine);
         tracing::info!(machine = %id, %why, "pausing a machine that cannot move");
 
         // The saved memory has every write. The sync matters only to those who use the volume without resuming the machine.
-        if needs_sync {
-            let syncing = self.local.run_unlimited(move |service| service.machines().sync_volumes(id));
-            if timeout_at(stop.at_percent(75).min(Instant::now() + sync_timeout), syncing).await.is_err() {
-                tracing::warn!(machine = %id, "some writes reach their volume only when the machine resumes");
-            }
-        }
+        let _held =
+            if needs_sync { self.hold_volumes(id, stop.at_percent(75).min(Instant::now() + sync_timeout)).await } else { None };
         stop.with_quorum(stop.at_percent(50), Box::pin(self.checkpoints.keep_branch_state(id))).await;
         self.save(stop, &guard).await
+    }
+
+    /// Flushes a machine's volumes, and blocks its writes to them. Logs a failure.
+    async fn hold_volumes(&self, id: MachineId, deadline: Instant) -> Option<HeldVolumes> {
+        let holding = self.local.host().work(move |service| {
+            let held = service.machines().hold_volumes(id);
+            // That has restored the limits, under which the freeze could time out.
+            service.machines().lift_rate_limits(id);
+            Ok(held?)
+        });
+        let why = match timeout_at(deadline, holding).await {
+            Ok(Ok(held)) => return Some(held),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "there is no time for a flush".to_owned(),
+        };
+        tracing::warn!(machine = %id, %why, "some writes reach their volume only when the machine resumes");
+        None
     }
 
     /// Locks a machine. Without a quorum, an operation that waits for the log never releases the lock.

@@ -194,11 +194,27 @@ pub trait Machines: Send + Sync + 'static {
         Err(no_guests())
     }
 
-    /// Attaches a volume to a new machine, and returns its slot on the guest's volume device.
+    /// Attaches a volume to a machine, and returns its slot on the guest's volume device.
     ///
     /// # Errors
     /// [`EngineError`] if the machine is unknown, or has no room for the volume.
     fn attach_volume(&self, _machine: MachineId, _volume: &vm::disk::Volume) -> Result<usize, EngineError> {
+        Err(no_guests())
+    }
+
+    /// Commits and detaches the volume with this mount point, if the machine has one. The guest must have unmounted it.
+    ///
+    /// # Errors
+    /// [`EngineError`] if the machine is unknown, or the store cannot be written. The volume then stays attached.
+    fn detach_volume(&self, _machine: MachineId, _path: &str) -> Result<(), EngineError> {
+        Err(no_guests())
+    }
+
+    /// Replaces a mount that was persistent in a machine's image with a persistent volume of the same content, and commits that.
+    ///
+    /// # Errors
+    /// [`EngineError`] if the machine is unknown, or the store cannot be written. The mount then stays copy-on-write.
+    fn promote_volume(&self, _machine: MachineId, _volume: &vm::disk::Volume) -> Result<(), EngineError> {
         Err(no_guests())
     }
 

@@ -40,6 +40,8 @@ pub enum NodeError {
     RateLimit(&'static str),
     #[error("cannot mount volume {given}: {why}")]
     Mount { given: String, why: &'static str, remedy: &'static str },
+    #[error("machine {id} has no volume at {path:?}")]
+    NotMounted { id: String, path: String },
     #[error(transparent)]
     Egress(#[from] RulesError),
     #[error("this node does not manage the machine's outbound traffic")]
@@ -125,7 +127,7 @@ impl NodeError {
             Self::Memory(_) | Self::Disk(_) => ErrorCode::BadMemory,
             Self::Vcpus { .. } => ErrorCode::BadVcpus,
             Self::Limit => ErrorCode::BadLimit,
-            Self::RateLimit(_) | Self::Mount { .. } | Self::Join { .. } => ErrorCode::BadRequest,
+            Self::RateLimit(_) | Self::Mount { .. } | Self::NotMounted { .. } | Self::Join { .. } => ErrorCode::BadRequest,
             Self::Labels { .. } | Self::Lifetime | Self::Egress(_) | Self::Publish { .. } => ErrorCode::BadRequest,
             Self::NoNat => ErrorCode::NoGuestNetwork,
             Self::ClassIsGiven | Self::NothingNamed | Self::IdsAndAll | Self::RemoteElsewhere => ErrorCode::BadRequest,
@@ -182,6 +184,7 @@ impl NodeError {
             Self::Limit => "omit the limit, or set it above 0",
             Self::Labels { .. } => "use fewer or shorter labels, or store long values in a file in the machine",
             Self::Mount { remedy, .. } | Self::Join { remedy, .. } => remedy,
+            Self::NotMounted { .. } => "`farfork show ID` lists the machine's volumes with their paths",
             Self::RateLimit(_) => "omit the limit, or choose one in that range",
             Self::Lifetime => "omit the lifetime, or stop the machine with `farfork kill`",
             Self::Egress(RulesError::Host(_) | RulesError::Header(_) | RulesError::LargeHeaders) => "see docs/guide/secrets.md",
@@ -239,7 +242,6 @@ fn engine_code(kind: ErrorKind) -> ErrorCode {
         ErrorKind::Store => ErrorCode::Store,
         ErrorKind::StoreFull => ErrorCode::StoreFull,
         ErrorKind::WrongProof => ErrorCode::WrongProof,
-        ErrorKind::WritesVolume => ErrorCode::VolumeInUse,
         ErrorKind::Guest => ErrorCode::Guest,
         ErrorKind::ProgramNotStarted => ErrorCode::ProgramNotStarted,
         ErrorKind::Host => ErrorCode::Host,

@@ -12,6 +12,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use types::volume::{MOUNTS_MAX, PATH_BYTES_MAX};
 use types::{Digest, FullName, MachineId, Name, Secret, Tenant};
+use vm::Class;
+use vm::class::Devices;
 use vm::disk::Volume;
 
 use super::error::NodeError;
@@ -108,7 +110,7 @@ pub struct Record {
     /// Whether the machine was restored from a backup, and its earlier cluster may still resume it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_held: bool,
-    /// The versions at which a moving or paused machine has left the volumes that it writes to, by their names in `terms`.
+    /// The versions of the volumes that the machine writes to, at its move, pause or checkpoint, by their names in `terms`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub written_versions: BTreeMap<String, Digest>,
 }
@@ -145,7 +147,7 @@ impl MachineSettings {
     pub fn new(terms: Terms) -> Result<Self, NodeError> {
         let Terms { labels, lifetime_ms, egress, publish, rate_limits, .. } = &terms;
         check_rate_limits(rate_limits)?;
-        check_volumes(&terms)?;
+        check_volumes(&terms.volumes)?;
         check_networks(&terms.networks)?;
         let bytes: usize = terms.own_labels().map(|(name, value)| name.len() + value.len()).sum();
         if terms.own_labels().count() > LABELS_MAX
@@ -191,8 +193,7 @@ impl MachineSettings {
 
     /// Sets the opened volumes. `writer` is the ID of the only child, if it writes to one of them.
     pub fn set_volumes(&mut self, mut volumes: Vec<Volume>, writer: Option<MachineId>) {
-        // They are mounted in this order, so that none hides one within it.
-        volumes.sort_by_key(|volume| Path::new(&volume.mount.path).components().count());
+        volumes.sort_by_key(|volume| depth_of(&volume.mount.path));
         (self.volumes, self.id) = (volumes, writer);
     }
 
@@ -262,7 +263,8 @@ impl MachineSettings {
     }
 }
 
-fn check_volumes(Terms { volumes, at_end, .. }: &Terms) -> Result<(), NodeError> {
+/// Validates the mounts of one request.
+pub(crate) fn check_volumes(volumes: &[VolumeMount]) -> Result<(), NodeError> {
     for (position, mount) in volumes.iter().enumerate() {
         let (path, before) = (Path::new(&mount.path), &volumes[..position.min(MOUNTS_MAX)]);
         let is_plain = |part: Component<'_>| matches!(part, Component::RootDir | Component::Normal(_));
@@ -277,8 +279,6 @@ fn check_volumes(Terms { volumes, at_end, .. }: &Terms) -> Result<(), NodeError>
             ("it would hide another volume", "give each volume its own path")
         } else if before.iter().any(|other| other.name == mount.name && other.is_persistent() && mount.is_persistent()) {
             ("it is already mounted for writing", "mount it once")
-        } else if mount.is_persistent() && !at_end.is_kill() {
-            ("a machine that writes to a volume cannot be paused", FORKABLE_MODES)
         } else {
             FullName::parse(&mount.name)?;
             continue;
@@ -286,6 +286,33 @@ fn check_volumes(Terms { volumes, at_end, .. }: &Terms) -> Result<(), NodeError>
         return Err(mount_error(mount, why, remedy));
     }
     Ok(())
+}
+
+/// Checks that a machine of this class and tenant can have another mount, beside those at the paths `present`.
+pub(crate) fn check_mount<'a>(
+    mount: &VolumeMount,
+    class: Class,
+    tenant: &Tenant,
+    mut present: impl Iterator<Item = &'a str>,
+) -> Result<(), NodeError> {
+    let (why, remedy) = if !matches!(class.devices(), Devices::Linux { volumes: true, .. }) {
+        ("machines of this image have no device for volumes", REBUILD)
+    } else if FullName::parse(&mount.name)?.tenant != *tenant {
+        ("it belongs to another tenant than the image", "name it as TENANT/NAME, with the image's tenant")
+    } else if present.any(|path| Path::new(path).starts_with(&mount.path)) {
+        (
+            "it would hide a volume that the machine has or inherits",
+            "choose another path, or detach that volume; children keep the volumes of their parent",
+        )
+    } else {
+        return Ok(());
+    };
+    Err(mount_error(mount, why, remedy))
+}
+
+/// Returns the number of components of a mount point. Volumes are mounted in ascending order, so that none hides another.
+pub(crate) fn depth_of(path: &str) -> usize {
+    Path::new(path).components().count()
 }
 
 fn check_networks(joins: &[NetworkJoin]) -> Result<(), NodeError> {

@@ -13,6 +13,7 @@ use control::state::{HistoryStep, ImageKey, PauseStep, Paused, VolumeStep, forma
 use membership::placing::check_format;
 use membership::{LocalNode, Membership, OperationError};
 use node::NodeError;
+use node::settings::Record;
 use node::volumes::{Content, mounted_versions};
 use serde::{Deserialize, Serialize};
 use store::{StoreError, StoredImage};
@@ -132,9 +133,9 @@ impl Importer {
         self.check_format(format::WITH_PAUSED, "paused machines").await?;
         let (member, key) = (self.local.member()?, key_of(image));
         let paused = Paused { image: key.clone(), copies: vec![member.node()], record, taken: None };
-        if !record_of(&paused).is_ok_and(|record| record.id == id && record.tenant == key.tenant) {
+        let Some(decoded) = record_of(&paused).ok().filter(|record| record.id == id && record.tenant == key.tenant) else {
             return Err(OperationError::Invalid(format!("the record of paused machine {id} is invalid")));
-        }
+        };
         let _guard = self.local.lock_machine(id).await;
         let hold = self.store_as(&names::paused(id, &key), image, None).await?;
         if member.read().await?.paused.get(&id).is_some_and(|other| other.image != key) {
@@ -143,6 +144,7 @@ impl Importer {
         let step = PauseStep::Add { copies: paused.copies, record: paused.record };
         hold.record(member.propose(Some(once), Command::Pause { machine: id, image: key.clone(), node: member.node(), step }))
             .await?;
+        lock_for_paused(member, &decoded).await;
         self.paused.release(id, &key).await;
         Ok(())
     }
@@ -168,6 +170,17 @@ impl Importer {
         let step = VolumeStep::Create { name: name.name.clone(), id: record.id, size, digest, data_bytes, token: record.token };
         hold.record(member.propose(Some(once), Command::Volume { tenant: name.tenant.clone(), node: member.node(), step }))
             .await?;
+
+        // Searching the records costs less than decoding them.
+        let text = serde_json::to_string(&digest).expect("a digest serializes to JSON");
+        let state = member.read().await.unwrap_or_else(|_| member.consensus.stale());
+        for paused in state.paused.values() {
+            if paused.record.expose().contains(&text)
+                && let Ok(record) = record_of(paused)
+            {
+                lock_for_paused(member, &record).await;
+            }
+        }
         Ok(())
     }
 
@@ -243,6 +256,23 @@ impl Importer {
     async fn check_format(&self, format: u8, what: &'static str) -> Result<(), OperationError> {
         let state = self.local.member()?.read().await?;
         Ok(check_format(&state, format, what)?)
+    }
+}
+
+/// Gives a paused machine the locks of the volumes that are as it has left them. A machine and its volume are added in either
+/// order. After a failure the machine can still be resumed, until another one writes to the volume.
+async fn lock_for_paused(member: &Membership, record: &Record) {
+    for (given, digest) in &record.written_versions {
+        let Some(name) = FullName::parse(given).ok().filter(|name| name.tenant == record.tenant) else { continue };
+        let state = member.read().await.unwrap_or_else(|_| member.consensus.stale());
+        if state.volumes.get(&name).is_none_or(|volume| volume.digest != *digest || volume.writer.is_some()) {
+            continue;
+        }
+
+        let step = VolumeStep::Lock { name: name.name, machine: record.id, digest: *digest };
+        if let Err(error) = member.propose(None, Command::Volume { tenant: name.tenant, node: member.node(), step }).await {
+            tracing::warn!(machine = %record.id, volume = %given, %error, "cannot lock a volume for a paused machine");
+        }
     }
 }
 

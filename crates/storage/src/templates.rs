@@ -33,6 +33,7 @@ use crate::bucket::BucketTier;
 use crate::files::{StoredFiles, facts_of};
 use crate::import::{Importer, blocking};
 use crate::references::search;
+use crate::volumes::Volumes;
 
 /// Time for which publishing a new template to the cluster is retried.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -81,6 +82,7 @@ pub struct Templates {
     files: Arc<StoredFiles>,
     bucket: Arc<BucketTier>,
     importer: Arc<Importer>,
+    volumes: Arc<Volumes>,
 }
 
 impl Templates {
@@ -92,6 +94,7 @@ impl Templates {
         files: &Arc<StoredFiles>,
         bucket: &Arc<BucketTier>,
         importer: &Arc<Importer>,
+        volumes: &Arc<Volumes>,
     ) -> Arc<Self> {
         Arc::new(Self {
             local: local.clone(),
@@ -99,6 +102,7 @@ impl Templates {
             files: files.clone(),
             bucket: bucket.clone(),
             importer: importer.clone(),
+            volumes: volumes.clone(),
         })
     }
 
@@ -192,6 +196,7 @@ impl Templates {
         {
             return Err(ClusterError::NameTaken(name.clone()).into());
         }
+        self.volumes.record_mounted(name).await?;
         self.publish(name, hold).await?;
         Ok(made)
     }
@@ -638,12 +643,14 @@ impl Templates {
     /// # Errors
     /// Fails if the machine is not found, and otherwise like `Self::make_template`.
     pub async fn snapshot(self: &Arc<Self>, caller: &Caller, given: &str, name: Name) -> Result<TemplateView, OperationError> {
-        let machines = self.local.service().machines();
-        let id = machines.id_of(given, caller.tenant())?;
-        let (tenant, image) = machines
-            .known(id)
-            .map(|machine| (machine.tenant, machine.image))
-            .ok_or_else(|| NodeError::UnknownMachine { id: given.to_owned() })?;
+        let id = self.local.service().machines().id_of(given, caller.tenant())?;
+        let machine = self.local.machine(id)?;
+        self.volumes.check_copyable(&machine).await?;
+        let tenant = machine.tenant.clone();
+        let image = machine.image;
+        // The entry keeps the machine's ports open.
+        drop(machine);
+
         self.quotas.check_storage_quota(&tenant).await?;
         self.local.until_settled(image).await?;
         let this = Arc::clone(self);

@@ -392,10 +392,11 @@ fn describe_lost(machines: Vec<&Entry>) -> Option<String> {
     (!ids.is_empty()).then(|| format!("machines lost with the node: {}{more}; see `farfork ls --all`", ids.join(", ")))
 }
 
-/// Describes a machine on `node` that writes to a volume, if there is one.
+/// Describes a running machine on `node` that writes to a volume, if there is one.
 fn describe_writer(state: &State, node: NodeId) -> Option<String> {
     state.volumes.named.iter().find_map(|((tenant, name), volume)| {
-        let machine = volume.writer.filter(|writer| writer.node == node)?.machine;
+        let machine =
+            volume.writer.filter(|writer| writer.node == node && !state.paused.contains_key(&writer.machine))?.machine;
         let volume = FullName { tenant: tenant.clone(), name: name.clone() };
         let node = name_of(state, node);
         Some(format!("machine {machine} on node {node} writes to volume {volume}, and other copies may lack its changes"))

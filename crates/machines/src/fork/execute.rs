@@ -8,17 +8,19 @@ use api::wire::{ErrorBody, Failure, ForkAnswer, ForkPurpose, ForkRequest, ForkSo
 use api::{Caller, ErrorCode};
 use consensus::ConsensusError;
 use control::command::Command;
-use control::state::format::WITH_HISTORIES;
+use control::state::format::{WITH_HISTORIES, WITH_KEY_REMOVAL};
 use control::state::{Holder, ImageKey, State};
 use futures_util::future::BoxFuture;
 use membership::capacity::ROOM_TIMEOUT;
+use membership::peers::MachineRequest;
 use membership::placing::{RoomSearch, name_of};
 use membership::{ClusterError, OperationError};
 use node::peers::{HOLDERS_MAX, PeerError};
 use node::service::Offer;
 use node::view::{image, us};
 use tokio::time::Instant;
-use types::NodeId;
+use types::volume::Mode;
+use types::{Digest, NodeId};
 
 use super::Forks;
 use super::local::{spec_of, with_node};
@@ -28,6 +30,8 @@ use super::route::{Facts, Placement, Route, Stage, part, place_elsewhere, route}
 /// How long a fork waits for an image that no node has in memory. Nodes load their templates after they start.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 const LOAD_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Timeout for another node to apply the log up to now.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Errors that guarantee that a node has started no child, so that another node may be tried.
 const NOT_STARTED: [ErrorCode; 4] = [ErrorCode::NoPlace, ErrorCode::UnknownImage, ErrorCode::Refused, ErrorCode::Unreachable];
@@ -140,7 +144,9 @@ impl Forks {
                     request.purpose = request.purpose.or(offer.view.image.inheritance.clone().map(ForkPurpose::Branch));
                 }
                 let image = ImageKey { tenant: offer.view.image.facts.tenant.clone(), digest: offer.digest };
-                let result = if state.images.contains_key(&image) {
+                let result = if let Err(error) = Box::pin(self.share_volumes(&state, &offer, node)).await {
+                    Err(error)
+                } else if state.images.contains_key(&image) {
                     self.open_and_start(caller, &state, node, &image, request).await
                 } else {
                     self.local.member()?.lend(node, image);
@@ -306,6 +312,20 @@ impl Forks {
             ..request.clone()
         };
         Ok((offer, request))
+    }
+
+    /// Makes sure that a member can open the volumes of an offered image. A writer's versions are as new as its freeze.
+    async fn share_volumes(&self, state: &State, offer: &Offer, node: NodeId) -> Result<(), OperationError> {
+        let facts = &offer.view.image.facts;
+        let private = facts.volumes.iter().filter(|mount| mount.mode == Mode::CopyOnWrite);
+        let digests: Vec<Digest> = private.map(|mount| mount.digest).collect();
+        if digests.is_empty() || state.node_older_than(WITH_KEY_REMOVAL).is_some() {
+            return Ok(());
+        }
+
+        self.volumes.local_volumes()?.record_frozen(&facts.tenant, &digests).await?;
+        // The other node looks up the holders of a version in its replica.
+        self.locator.request_other(node, MachineRequest::CatchUp, CATCH_UP_TIMEOUT).await.map(drop)
     }
 
     /// Finishes a fork that `offer_image` prepared for another node. On success, adds this node's image details to the

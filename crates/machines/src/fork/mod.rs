@@ -63,7 +63,7 @@ pub struct Forks {
     secrets: Arc<SecretStore>,
     templates: Arc<Templates>,
     images: Arc<Images>,
-    volumes: Arc<Volumes>,
+    pub(crate) volumes: Arc<Volumes>,
     locator: Arc<Locator>,
     checkpoints: Arc<Checkpoints>,
     programs: Arc<Programs>,
@@ -133,7 +133,9 @@ impl Forks {
             let resolved = self.locator.names().resolve(caller, given).await?;
             let id = self.locator.machine_of(caller, &resolved)?;
             *given = id.to_string();
-            inherit::inherit(&mut request, &self.local.machine(id)?);
+            let parent = self.local.machine(id)?;
+            self.volumes.check_copyable(&parent).await?;
+            inherit::inherit(&mut request, &parent);
             // The combined lists may be too long.
             check_terms(caller, &request.terms, request.count)?;
         }

@@ -197,6 +197,7 @@ impl Inspector {
     }
 
     pub(crate) async fn inspect_machine_here(&self, id: MachineId) -> Result<Record, OperationError> {
+        self.forks.volumes.check_copyable(&self.local.machine(id)?).await?;
         let spec = spec_of(inspection(ForkSource::Machine(id.to_string()), &self.local.machine(id)?.tenant))?;
         self.record_of_child(
             &self.local.host().run_mutating(move |service| Ok(fork_answer(service, service.fork(&spec)?))).await?,

@@ -45,8 +45,6 @@ pub enum ErrorKind {
     StoreFull,
     /// The guest reported that its memory does not match its image, or the guest does not support this verification.
     WrongProof,
-    /// The machine writes to a volume, so it cannot be copied.
-    WritesVolume,
     /// The guest, or a file that it is built from, is unusable.
     Guest,
     /// The program of a container image cannot be started.

@@ -140,7 +140,9 @@ impl KvmEngine {
                     });
                 }
                 let disk = image.disk().ok_or_else(|| failed("copying the disk", &io::Error::other("there is none")))?;
-                let (class, size, importer) = prepare(disk.size().bytes(), Some(image.class()))?;
+                // The overlays of detached volumes have left only zeros after the root disk.
+                let root_size = image.class().disk().unwrap_or(disk.size());
+                let (class, size, importer) = prepare(root_size.bytes(), Some(image.class()))?;
                 importer.copy(disk).map_err(|error| failed("copying the disk", &io::Error::other(error)))?;
                 Ok((class, Disk::new(size, importer.finish())))
             }

@@ -444,6 +444,14 @@ impl Machines for KvmEngine {
         self.running(machine)?.jailed.attach(volume).map_err(pool_error)
     }
 
+    fn detach_volume(&self, machine: MachineId, path: &str) -> Result<(), EngineError> {
+        self.running(machine)?.jailed.detach(path).map_err(pool_error)
+    }
+
+    fn promote_volume(&self, machine: MachineId, volume: &vm::disk::Volume) -> Result<(), EngineError> {
+        self.running(machine)?.jailed.promote(volume).map_err(pool_error)
+    }
+
     fn console(&self, machine: MachineId) -> Result<(Vec<u8>, u64), EngineError> {
         if let Some(Machine::Gone { console, .. }) = self.lock().machines.get(&machine) {
             return Ok(console.clone());

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 use api::wire::{Egress, History, Inheritance, Lifecycle, Purpose, Terms};
+use parking_lot::RwLock;
 use types::{Digest, FullName, ImageId, MachineId, Name, Secret, Tenant};
 use uuid::Uuid;
 
@@ -45,6 +46,8 @@ pub struct Machine {
     pub private_address: Option<Ipv4Addr>,
     /// The volumes that the machine has mounted or inherited.
     pub volumes: Arc<[api::wire::VolumeMount]>,
+    /// Exclusive while volumes are attached or detached, and shared during a freeze. So no image has half of a mount.
+    pub mounting: Arc<RwLock<()>>,
     /// The secret from which the machine's access tokens are derived.
     pub secret: Secret,
     /// The machine's published ports, while it runs.

@@ -32,6 +32,7 @@ fn machine(id: MachineId) -> Machine {
         ends: None,
         is_due: false,
         volumes: Arc::default(),
+        mounting: Arc::default(),
         task: None,
         verified_pages: None,
         readiness: None,

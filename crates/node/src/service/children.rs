@@ -236,6 +236,7 @@ impl Machines {
             offline_egress: was.map_or(inherited_egress, |was| was.offline_egress.clone()),
             private_address: spec.settings.private_addresses.lock().pop(),
             volumes: inherited.chain(opened).map(Into::into).collect(),
+            mounting: Arc::default(),
             secret: was.map_or_else(generate_secret, |was| was.secret.clone()),
             published: Arc::default(),
             ends: spec.settings.lifetime.map(|lifetime| Instant::now() + lifetime),

@@ -1,6 +1,5 @@
 //! The fork operation: finds or creates the image, then forks its children.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use types::{Digest, FullName, MachineId, Tenant};
@@ -10,10 +9,9 @@ use vm::class::Devices;
 use super::{Service, check_count};
 use crate::engine::{Freeze, Guest, ImageFacts, OpenSpec, no_guest_network};
 use crate::error::NodeError;
-use crate::metrics;
 use crate::peers::HOLDERS_MAX;
 use crate::registry::{Image, Origin};
-use crate::settings::{MachineSettings, REBUILD, mount_error};
+use crate::settings::{MachineSettings, check_mount, mount_error};
 use api::NodeAddress;
 
 /// Base timeout for a fork on another node. That node first has to fetch the image's head (its metadata) and start worker
@@ -154,12 +152,7 @@ impl Service {
             ForkFrom::Template(name) => Ok((self.images.template_image(name)?, None)),
             ForkFrom::Machine(id) => {
                 let id = *id;
-                self.machines.registry.running_machine(id)?;
-                if spec.settings.was.is_none() {
-                    self.machines.check_copyable(id)?;
-                }
-                let (facts, freeze) = self.engine.freeze(id)?;
-                metrics::frozen(&freeze);
+                let (facts, freeze) = self.machines.freeze(id)?;
                 let inheritance = self.machines.inheritance(id, facts.id);
                 Ok((self.images.register(Image { inheritance, ..Image::new(facts, Origin::Machine(id), None) }), Some(freeze)))
             }
@@ -200,18 +193,11 @@ pub(super) fn check_image(image: &Image, spec: &ForkSpec) -> Result<(), NodeErro
 /// Checks that the children of an image can mount the requested volumes, and that those have been opened.
 fn check_mounts(image: &ImageFacts, settings: &MachineSettings) -> Result<(), NodeError> {
     for mount in settings.wanted_volumes() {
-        let (why, remedy) = if !matches!(image.class.devices(), Devices::Linux { volumes: true, .. }) {
-            ("machines of this image have no device for volumes", REBUILD)
-        } else if FullName::parse(&mount.name)?.tenant != image.tenant {
-            ("it belongs to another tenant than the image", "name it as TENANT/NAME, with the image's tenant")
-        } else if image.volumes.iter().any(|inherited| Path::new(&inherited.path).starts_with(&mount.path)) {
-            ("it would hide a volume that the machine inherits", "omit it: children keep the volumes of their parent")
-        } else if settings.volumes.is_empty() {
-            ("volumes are not available here", "send the request to a node of the cluster that has the volume")
-        } else {
-            continue;
-        };
-        return Err(mount_error(mount, why, remedy));
+        check_mount(mount, image.class, &image.tenant, image.volumes.iter().map(|inherited| inherited.path.as_str()))?;
+        if settings.volumes.is_empty() {
+            let remedy = "send the request to a node of the cluster that has the volume";
+            return Err(mount_error(mount, "volumes are not available here", remedy));
+        }
     }
     Ok(())
 }

@@ -19,7 +19,7 @@ use super::idle::Activity;
 use super::images::residency_of;
 use super::memory::Accounts;
 use super::{OnDrop, Outcome, batch_outcome, in_parallel};
-use crate::engine::{Ended, Engine, EngineError, ErrorKind, Residency, Usage};
+use crate::engine::{Ended, Engine, EngineError, ErrorKind, Freeze, ImageFacts, Residency, Usage};
 use crate::error::NodeError;
 use crate::metrics;
 use crate::registry::{Machine, MachineGuard, Registry};
@@ -261,6 +261,14 @@ impl Machines {
         self.registry.machine(id).ok()
     }
 
+    /// Returns a running machine of this node.
+    ///
+    /// # Errors
+    /// [`NodeError`] if the machine is unknown or has ended.
+    pub fn running(&self, id: MachineId) -> Result<Machine, NodeError> {
+        self.registry.running_machine(id)
+    }
+
     /// Returns the CPU that the guests of a class see.
     #[must_use]
     pub fn cpu_of(&self, class: vm::Class) -> types::CpuProfile {
@@ -337,6 +345,16 @@ impl Machines {
             return Err(NodeError::NotReady { id: id.to_string() });
         }
         Ok(self.engine.connect(id)?)
+    }
+
+    /// Freezes a running machine. Its vCPUs may be stopped, and its agent is not needed.
+    pub(super) fn freeze(&self, id: MachineId) -> Result<(ImageFacts, Freeze), NodeError> {
+        let mounting = self.registry.running_machine(id)?.mounting;
+        let _no_mounts = mounting.read();
+
+        let (facts, freeze) = self.engine.freeze(id)?;
+        metrics::frozen(&freeze);
+        Ok((facts, freeze))
     }
 
     /// Kills a machine. The caller must hold the machine's claim in the registry: the exclusive right to end it. `why` becomes

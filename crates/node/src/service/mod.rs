@@ -13,12 +13,14 @@
 //! | [`memory`] | the limit on the memory of machines and images |
 //! | [`pause`] | saving machines to disk: pause and snapshot |
 //! | `transition` | a pause, resume, move, rollback or adoption in progress |
-//! | [`volumes`] | mounting volumes, and flushing them before a kill |
+//! | [`volumes`] | mounting volumes in new machines, and flushing them before a pause or a kill |
+//! | `attachments` | attaching volumes to running machines, and detaching them |
 //! | `tenants` | resources, usage and events of tenants |
 //! | `interception` | making guests trust the CA of their secrets |
 //! | [`cluster`] | queries from the cluster layer |
 
 mod admission;
+mod attachments;
 pub mod children;
 pub mod cluster;
 pub mod damage;

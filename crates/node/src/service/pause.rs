@@ -8,7 +8,6 @@ use types::{FullName, MachineId, Reason};
 
 use super::{ImageView, Service};
 use crate::error::NodeError;
-use crate::metrics;
 use crate::registry::{Image, Machine, MachineGuard, Origin};
 
 impl Service {
@@ -17,7 +16,6 @@ impl Service {
     /// # Errors
     /// [`NodeError`] if the machine cannot be frozen or saved. Nothing is left behind.
     pub fn snapshot(&self, id: MachineId, name: &FullName) -> Result<ImageView, NodeError> {
-        self.machines.check_copyable(id)?;
         let (image, _) = self.freeze_and_save(id, |_| name.clone())?;
         self.images.image(&image.facts.id.to_string())
     }
@@ -34,9 +32,7 @@ impl Service {
     }
 
     fn freeze_and_save(&self, id: MachineId, name: impl Fn(&ImageKey) -> FullName) -> Result<(Image, ImageKey), NodeError> {
-        self.machines.registry.running_machine(id)?;
-        let (facts, freeze) = self.engine.freeze(id)?;
-        metrics::frozen(&freeze);
+        let (facts, _) = self.machines.freeze(id)?;
         let image = self.images.register_image(facts, Origin::Machine(id), None);
         let save = || {
             let key = ImageKey { tenant: image.facts.tenant.clone(), digest: self.images.digest_of(image.facts.id)? };

@@ -1,4 +1,4 @@
-//! Mounts volumes in new machines, and has guests flush them before they are killed.
+//! Mounts volumes in new machines, and has guests flush them before they are paused or killed.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
@@ -8,8 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent::build::START_FILE;
-use agent::protocol::{Exit, Failed, FromAgent, REVISION_COMMANDS, REVISION_VOLUMES, TEXT_MAX, ToAgent, WARNINGS_MAX};
+use agent::protocol::{
+    Exit, Failed, FromAgent, REVISION_COMMANDS, REVISION_CONTAINERS, REVISION_VOLUMES, TEXT_MAX, ToAgent, WARNINGS_MAX,
+};
 use agent::sandbox::{FileOperation, FileOrder};
+use api::wire::Lifecycle;
 use control::state::ImageKey;
 use types::volume::Mode;
 use types::{Digest, DiskSize, MachineId, Tenant};
@@ -27,18 +30,24 @@ use crate::settings::REBUILD;
 use crate::volumes::{Volume, Volumes};
 
 /// Timeout for mounting a machine's volumes, which may include replaying their journals.
-const MOUNT_TIMEOUT: Duration = Duration::from_secs(240);
+pub(super) const MOUNT_TIMEOUT: Duration = Duration::from_secs(240);
 /// Time that a restarted command gets to pass its template's readiness check.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum number of restarted commands that a guest may report.
 const COMMANDS_MAX: usize = 256;
 const OLD_AGENT_SCRIPT: &str = include_str!("old_agent_volumes.sh");
-/// Time that a guest gets for writing its cached changes before it is killed.
+/// Time that a guest gets for writing its cached changes before it is paused or killed.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 /// Disk rate during that flush, which no disk reaches.
 const FLUSH_BYTES_PER_SECOND: u64 = 1 << 40;
 /// Least CPU limit during that flush, in thousandths of a CPU.
 const FLUSH_CPU_MILLIS: u64 = 1000;
+
+/// Blocks a guest's writes to its volumes, until this is dropped or the machine continues in another worker.
+#[must_use = "the guest goes on writing once this is dropped"]
+pub struct HeldVolumes {
+    _connection: Option<BlockingClient>,
+}
 
 impl Service {
     /// Returns the volumes in this node's store.
@@ -73,24 +82,12 @@ impl Machine {
 }
 
 impl Machines {
-    /// Checks that a machine's state may be kept apart from the machine, as in a branch or a snapshot.
-    ///
-    /// # Errors
-    /// [`NodeError`] if the machine writes to a volume.
-    pub fn check_copyable(&self, id: MachineId) -> Result<(), NodeError> {
-        let Some(machine) = self.known(id).filter(Machine::is_live) else { return Ok(()) };
-        let Some(mount) = machine.volumes.iter().find(|mount| mount.is_persistent()) else { return Ok(()) };
-        let message = format!("the machine cannot be branched, paused or saved, because it writes to volume {}", mount.name);
-        let remedy = "mount the volume with :ro or :cow, which fork with their machine".to_owned();
-        Err(EngineError { kind: ErrorKind::WritesVolume, message, remedy }.into())
-    }
-
     /// Attaches volumes to a new machine, and has its agent mount them.
     pub(super) fn mount_volumes(&self, id: MachineId, volumes: &[Volume]) -> Result<(), EngineError> {
         if volumes.is_empty() {
             return Ok(());
         }
-        let failed = |step: &str, error: AgentError| guest_error(step, &error, &self.engine.console(id).unwrap_or_default().0);
+        let failed = |step: &str, error: AgentError| guest_error(step, &error, &self.console_of(id));
         let connect = || {
             let mut client =
                 greet(self.engine.connect(id).map_err(|_| AgentError::Gone)?, &|| self.engine.connect(id).ok(), MOUNT_TIMEOUT)?;
@@ -155,7 +152,9 @@ impl Machines {
     /// # Errors
     /// If the guest fails or takes too long. The volumes then keep what it has flushed before.
     pub fn flush_volumes(&self, id: MachineId) -> Result<(), EngineError> {
-        if self.known(id).is_none_or(|machine| !machine.writes_to_volume()) {
+        // A pause has flushed them before it stopped the vCPUs, without which the agent cannot respond.
+        let is_flushed = |machine: &Machine| machine.is_stopped && machine.lifecycle == Lifecycle::Pausing;
+        if self.known(id).is_none_or(|machine| !machine.writes_to_volume() || is_flushed(&machine)) {
             return Ok(());
         }
 
@@ -184,25 +183,33 @@ impl Machines {
         }
     }
 
-    /// Has a guest write its cached changes to its volumes, which it goes on using. Logs a failure.
-    pub fn sync_volumes(&self, id: MachineId) {
-        let sync = || {
-            let mut client = BlockingClient::handshake(self.engine.connect(id).map_err(|_| AgentError::Gone)?, FLUSH_TIMEOUT)?;
-            self.known(id).iter().flat_map(|machine| machine.volumes.iter()).filter(|mount| mount.is_persistent()).try_for_each(
-                |mount| {
-                    // The agent syncs the file system after a change, even an empty one.
-                    let operation = FileOperation::Change { uid: None, gid: None, mode: None };
-                    client.request_done(&ToAgent::File(FileOrder {
-                        path: mount.path.clone(),
-                        user: Some("0".to_owned()),
-                        operation,
-                    }))
-                },
-            )
+    /// Has a guest write its cached changes to its persistent volumes, and make no further ones. Call this just before its vCPUs
+    /// are stopped; it does nothing once they are. An agent before [`REVISION_CONTAINERS`] only writes its changes.
+    ///
+    /// # Errors
+    /// If the guest fails or takes too long. It then goes on as before.
+    pub fn hold_volumes(&self, id: MachineId) -> Result<HeldVolumes, EngineError> {
+        let Some(machine) = self.known(id).filter(|machine| machine.writes_to_volume() && !machine.is_stopped) else {
+            return Ok(HeldVolumes { _connection: None });
         };
-        sync().unwrap_or_else(
-            |error| tracing::warn!(machine = %id, %error, "some writes to volumes are only in the guest's cache"),
-        );
+
+        self.lift_rate_limits(id);
+        let stream = self.engine.connect(id).map_err(|_| AgentError::Gone);
+        let held = stream.and_then(|stream| hold(stream, &machine));
+        let limits = machine.terms.rate_limits;
+        if !limits.is_empty()
+            && let Err(error) = self.engine.limit_rates(id, limits)
+        {
+            tracing::debug!(machine = %id, %error, "cannot restore the machine's rate limits; it has probably exited");
+        }
+
+        let client =
+            held.map_err(|error| guest_error(&format!("flushing the volumes of machine {id}"), &error, &self.console_of(id)))?;
+        Ok(HeldVolumes { _connection: Some(client) })
+    }
+
+    pub(super) fn console_of(&self, id: MachineId) -> Vec<u8> {
+        self.engine.console(id).unwrap_or_default().0
     }
 
     /// Flushes the volumes of several machines, each in its own thread, so that no guest delays another. Returns the failures.
@@ -234,8 +241,24 @@ impl Parent for Child<'_> {
     }
 
     fn console(&self) -> Vec<u8> {
-        self.machines.engine.console(self.id).unwrap_or_default().0
+        self.machines.console_of(self.id)
     }
+}
+
+/// Returns the connection for which an agent holds its volumes.
+fn hold(stream: UnixStream, machine: &Machine) -> Result<BlockingClient, AgentError> {
+    let mut client = BlockingClient::handshake(stream, FLUSH_TIMEOUT)?;
+    if client.revision()? >= REVISION_CONTAINERS {
+        client.request_done(&ToAgent::HoldVolumes)?;
+        return Ok(client);
+    }
+
+    for mount in machine.volumes.iter().filter(|mount| mount.is_persistent()) {
+        // The agent syncs the file system after a change, even an empty one.
+        let operation = FileOperation::Change { uid: None, gid: None, mode: None };
+        client.request_done(&ToAgent::File(FileOrder { path: mount.path.clone(), user: Some("0".to_owned()), operation }))?;
+    }
+    Ok(client)
 }
 
 /// Turns on periodic writeback for an agent that neither does that nor restarts commands. Returns warnings.

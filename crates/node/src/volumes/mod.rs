@@ -2,6 +2,9 @@
 //!
 //! A version that is read on demand has no name, and its extents are cached until the next garbage collection after its use, or until
 //! the store is short of space.
+//!
+//! A writer's next flush replaces its version. So the one at which the writer is frozen stays in the table of open versions, until
+//! the cluster has recorded it.
 
 mod content;
 mod writer;
@@ -14,8 +17,9 @@ use control::catalog::{Kind, names};
 use control::state::ImageKey;
 use parking_lot::Mutex;
 use store::{Store, StoreError, StoredImage};
+use tokio::sync::Notify;
 use tokio::time::Instant;
-use types::{Digest, DiskSize, FullName, HashPage, Head, Manifest, Tenant};
+use types::{Digest, DiskSize, FullName, HashPage, Head, Manifest, Name, Tenant};
 
 pub use content::Content;
 pub use vm::disk::{Store as VolumeStore, Volume};
@@ -31,6 +35,16 @@ pub struct Volumes {
     open: Mutex<HashMap<ImageKey, Open>>,
     /// The versions that each stored image refers to.
     referenced: Mutex<HashMap<ImageKey, Vec<Digest>>>,
+    has_frozen: Notify,
+}
+
+/// A version at which a writer was frozen, and that the cluster may not know.
+#[derive(Clone, Debug)]
+pub struct FrozenVersion {
+    /// The name of its volume.
+    pub volume: Name,
+    /// The version, which is complete in the store but may have no name there.
+    pub stored: Arc<StoredImage>,
 }
 
 #[derive(Debug)]
@@ -38,6 +52,15 @@ struct Open {
     /// Locked while the version's manifest is fetched.
     content: Arc<Mutex<Option<Arc<Content>>>>,
     used: Instant,
+    frozen: Option<FrozenVersion>,
+}
+
+impl FrozenVersion {
+    /// Returns the version's key in the cluster.
+    #[must_use]
+    pub fn key(&self) -> ImageKey {
+        ImageKey { tenant: self.stored.tenant().clone(), digest: self.stored.digest() }
+    }
 }
 
 /// Whether a name in the store belongs to a volume.
@@ -58,7 +81,7 @@ impl Volumes {
     /// Creates the table for a store.
     #[must_use]
     pub fn new(store: Arc<Store>) -> Arc<Self> {
-        Arc::new(Self { store, open: Mutex::default(), referenced: Mutex::default() })
+        Arc::new(Self { store, open: Mutex::default(), referenced: Mutex::default(), has_frozen: Notify::new() })
     }
 
     /// Returns the store.
@@ -82,23 +105,66 @@ impl Volumes {
     /// # Errors
     /// If neither this node nor another can supply the manifest.
     pub fn open(&self, key: &ImageKey) -> Result<Arc<Content>, StoreError> {
-        let slot = Arc::clone(&self.touch(key));
+        let (slot, frozen) = self.touch(key, |open| (Arc::clone(&open.content), open.frozen.clone()));
         let mut slot = slot.lock();
         if let Some(content) = &*slot {
             return Ok(Arc::clone(content));
         }
-        let stored = match self.store.find_image(&key.tenant, key.digest)? {
+
+        let stored = match frozen {
+            Some(frozen) => Some(frozen.stored),
+            None => self.store.find_image(&key.tenant, key.digest)?,
+        };
+        let stored = match stored {
             Some(stored) => stored,
             None => StoredImage::fetch(self.store.hold(&key.tenant)?, key.digest, None)?.reopen(),
         };
         Ok(Arc::clone(slot.insert(Content::new(stored, Arc::clone(&self.store))?)))
     }
 
-    fn touch(&self, key: &ImageKey) -> Arc<Mutex<Option<Arc<Content>>>> {
-        let (mut open, used) = (self.open.lock(), Instant::now());
-        let open = open.entry(key.clone()).or_insert_with(|| Open { content: Arc::default(), used });
+    /// Marks a version as used just now, and calls `action` with its entry.
+    fn touch<T>(&self, key: &ImageKey, action: impl FnOnce(&mut Open) -> T) -> T {
+        let used = Instant::now();
+        let mut table = self.open.lock();
+        let open = table.entry(key.clone()).or_insert_with(|| Open { content: Arc::default(), used, frozen: None });
         open.used = used;
-        Arc::clone(&open.content)
+        action(open)
+    }
+
+    /// Keeps a version for as long as it is used. Does no I/O, since its writer is stopped meanwhile.
+    fn keep_frozen(&self, version: FrozenVersion) {
+        self.touch(&version.key(), |open| open.frozen = Some(version));
+        self.has_frozen.notify_one();
+    }
+
+    /// Waits until a writer is frozen, unless one was since the last call. Only one task may wait.
+    pub async fn until_frozen(&self) {
+        self.has_frozen.notified().await;
+    }
+
+    /// Lists the versions at which writers were frozen, and that have not been recorded since.
+    #[must_use]
+    pub fn frozen(&self) -> Vec<FrozenVersion> {
+        let mut versions: Vec<FrozenVersion> = self.open.lock().values().filter_map(|open| open.frozen.clone()).collect();
+        versions.sort_by_key(FrozenVersion::key);
+        versions
+    }
+
+    /// Gives a frozen version its name in the store, unless it has that. Returns the size of its data in bytes.
+    ///
+    /// # Errors
+    /// If the store cannot be written.
+    pub fn name_frozen(&self, version: &FrozenVersion) -> Result<u64, StoreError> {
+        let name = names::volume_version(&version.key());
+        if self.store.entry(&name).is_none_or(|entry| entry.digest.is_none()) {
+            version.stored.reopen().save_replacing(&name)?;
+        }
+        Ok(self.store.entry(&name).ok_or(StoreError::UnknownName(name))?.data_bytes)
+    }
+
+    /// Notes that the cluster has recorded a frozen version.
+    pub fn mark_recorded(&self, key: &ImageKey) {
+        self.touch(key, |open| open.frozen = None);
     }
 
     /// Makes sure that this node has a complete copy of a version. Fetches only what the store lacks.
@@ -127,10 +193,10 @@ impl Volumes {
     /// If the head of a stored image cannot be read now, so that the result might be incomplete.
     pub fn used(&self, of_open_images: Vec<ImageKey>) -> Result<BTreeSet<ImageKey>, StoreError> {
         for key in of_open_images.into_iter().chain(self.of_stored_images()?) {
-            self.touch(&key);
+            self.touch(&key, |_| ());
         }
         let mut open = self.open.lock();
-        open.retain(|_, Open { content, used }| {
+        open.retain(|_, Open { content, used, .. }| {
             let is_mounted = |content: &Option<Arc<Content>>| content.as_ref().is_some_and(|of| Arc::strong_count(of) > 1);
             if content.try_lock().is_none_or(|content| is_mounted(&content)) {
                 *used = Instant::now();

@@ -1,4 +1,4 @@
-//! Takes the volumes that a machine writes to along when it moves, or is paused by a node that stops.
+//! Takes the volumes that a machine writes to along when it moves or is paused.
 //!
 //! ```text
 //!  old node          stop ─▶ freeze, which commits ─▶ log: Commit
@@ -12,14 +12,12 @@ use api::ErrorCode;
 use api::wire::{Terms, VolumeMount};
 use catalog::Scope;
 use control::catalog::names;
-use control::state::{ImageKey, VolumeStep, format};
+use control::state::{self, ImageKey, VolumeStep, format};
 use membership::placing::check_format;
 use membership::{ClusterError, OperationError};
 use node::NodeError;
 use node::settings::Record;
-use node::volumes::{Volume, VolumeStore, Writer};
-use store::StoreError;
-use types::volume::{Mode, Mount};
+use node::volumes::Volume;
 use types::{Digest, FullName, MachineId};
 
 use super::lineage::Lineage;
@@ -47,8 +45,9 @@ impl LocalVolumes {
 
     /// Publishes the writes of a machine that is stopped and frozen, and adds the versions to its record.
     pub async fn publish_written(&self, record: &mut Record) -> Result<(), OperationError> {
+        self.publish_locked(record.id).await?;
         for (name, mount) in written(&record.terms)? {
-            let (volume, _) = self.latest(&name).await?;
+            let (volume, _) = find(&*self.member.read().await?, &name)?;
             let committed = self.committed_by(&names::volume_writer(&name.tenant, volume.id, record.id)).await?;
             if committed != Some(volume.digest) || volume.writer.is_none_or(|writer| writer.machine != record.id) {
                 return Err(changed(&name, record.id));
@@ -70,8 +69,24 @@ impl LocalVolumes {
 
     /// Publishes the writes of a machine that this node has saved.
     pub async fn publish_saved(&self, record: &Record) -> Result<(), OperationError> {
-        for (name, _) in written(&record.terms)? {
+        if !record.written_versions.is_empty() {
             self.check_handover()?;
+        }
+        self.publish_locked(record.id).await
+    }
+
+    /// Publishes all volumes that a machine has locked on this node. Those include any whose detachment has not reached the log.
+    /// The caller must have read the log since the machine last took a lock.
+    async fn publish_locked(&self, machine: MachineId) -> Result<(), OperationError> {
+        let lock = Some(state::Writer { node: self.member.node(), machine });
+        let mut names = Vec::new();
+        for ((tenant, name), volume) in &self.member.consensus.stale().volumes.named {
+            if volume.writer == lock {
+                names.push(FullName { tenant: tenant.clone(), name: name.clone() });
+            }
+        }
+
+        for name in names {
             self.publish(&name).await?;
         }
         Ok(())
@@ -113,28 +128,16 @@ impl LocalVolumes {
         if record.written_versions.get(&wanted.name) != Some(&digest) {
             return Err(changed(name, record.id));
         }
-        let key = ImageKey { tenant: name.tenant.clone(), digest };
-        let hold = self.catalog.hold(Scope::Copy(names::volume_version(&key))).await;
-        let content = self.open_content(&key, true).await?;
-        self.propose(&name.tenant, VolumeStep::Copied(digest)).await?;
-        drop(hold);
+        let content = self.open_copy(name, digest).await?;
+
         let _publishing = self.publishing.lock().await;
         let file = names::volume_writer(&name.tenant, volume.id, record.id);
         // A file from an earlier stay or a failed attempt would be published as the newest version.
         self.remove_writer(file.clone()).await?;
-        let (writer, base) = Writer::new(file.clone(), &content);
-        self.writers.lock().insert(file, Arc::downgrade(&writer));
+        let reopened = self.add_writer(name, &wanted.path, file, &content);
         self.propose(&name.tenant, VolumeStep::Relock { name: name.name.clone(), machine: record.id, digest }).await?;
         self.write_lineage(Lineage::begin(self.store(), &self.member, name, &volume, record.id)).await;
-        let mount = Mount {
-            name: name.name.clone(),
-            path: wanted.path.clone(),
-            mode: Mode::Persistent,
-            digest,
-            size: content.size(),
-            has_overlay: false,
-        };
-        Ok(Volume { mount, base, store: Some(writer) })
+        Ok(reopened)
     }
 
     /// Checks that a resumed machine has its locks. Another node may have taken them while this one was considered lost.
@@ -166,23 +169,10 @@ impl LocalVolumes {
             }
         }
     }
-
-    async fn remove_writer(&self, file: FullName) -> Result<(), NodeError> {
-        let writer = self.writers.lock().remove(&file).and_then(|writer| writer.upgrade());
-        let removing = self.on_store(move |volumes| {
-            writer.iter().for_each(|writer| writer.close());
-            match volumes.store().remove(&file) {
-                Err(StoreError::UnknownName(_)) => Ok(()),
-                removed => {
-                    removed.inspect(|()| tracing::info!(%file, "deleted a file: its writer continues from a published version"))
-                }
-            }
-        });
-        removing.await
-    }
 }
 
-fn written(terms: &Terms) -> Result<Vec<(FullName, &VolumeMount)>, NodeError> {
+/// Returns the mounts of the volumes that a machine writes to, each with the volume's name.
+pub(super) fn written(terms: &Terms) -> Result<Vec<(FullName, &VolumeMount)>, NodeError> {
     terms.volumes.iter().filter(|mount| mount.is_persistent()).map(|mount| Ok((FullName::parse(&mount.name)?, mount))).collect()
 }
 

@@ -1,10 +1,11 @@
-//! Opens volumes for new machines of this node.
+//! Opens volumes for the machines of this node.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
 use api::wire::{VolumeMode, VolumeMount};
 use catalog::{Executor, Scope};
+use consensus::RequestKey;
 use control::catalog::names;
 use control::command::{Command, Refusal};
 use control::state::{self, ImageKey, VolumeStep};
@@ -14,8 +15,8 @@ use membership::{ClusterError, Membership, OperationError};
 use node::volumes::{Content, Volume, Writer};
 use node::{Host, MachineSettings, NodeError};
 use parking_lot::Mutex;
-use types::volume::Mount;
-use types::{FullName, MachineId, Tenant};
+use types::volume::{Mode, Mount};
+use types::{Digest, FullName, MachineId, Tenant};
 use uuid::Uuid;
 
 use super::lineage::Lineage;
@@ -29,12 +30,17 @@ pub struct LocalVolumes {
     pub(super) member: Arc<Membership>,
     /// This node's writers, by their file. A lock without a living writer is ended.
     pub(super) writers: Mutex<HashMap<FullName, Weak<Writer>>>,
+    /// The idempotency keys of attempts to end a lock whose outcome is unknown, by the writer's file. A retry has the same key,
+    /// so that a delayed attempt cannot end a later lock of the same machine.
+    pub(super) unlocking: Mutex<HashMap<FullName, RequestKey>>,
     /// The machines that are moving to this node. Their writes are discarded if the move is cancelled.
     pub(super) arriving: Mutex<Vec<Weak<MachineId>>>,
     /// Shared while a version is opened, and exclusive while the node reports that it no longer uses one.
     pub(super) opening: tokio::sync::RwLock<()>,
     /// Held from naming a version until the cluster knows it, and while a lineage changes.
     pub(super) publishing: tokio::sync::Mutex<()>,
+    /// Held while the versions of frozen writers are recorded.
+    pub(super) recording: tokio::sync::Mutex<()>,
     /// Held while the writes of an earlier membership are brought back.
     pub(super) recovering: tokio::sync::Mutex<()>,
     pub(super) catalog: Arc<Executor>,
@@ -48,28 +54,38 @@ impl LocalVolumes {
             host,
             member,
             writers: Mutex::default(),
+            unlocking: Mutex::default(),
             arriving: Mutex::default(),
             opening: Default::default(),
             publishing: Default::default(),
+            recording: Default::default(),
             recovering: Default::default(),
             catalog: Arc::clone(catalog),
         });
         supervise("volume writers", &volumes, Self::publish_writes);
         supervise("volumes in use", &volumes, Self::report_use);
+        supervise("volumes of frozen writers", &volumes, Self::record_after_freezes);
         volumes
     }
 
     /// Opens the volumes that `settings` asks for, with everything that their writers have flushed. Those that are to be written
     /// stay locked until both the settings and the machine are gone.
     pub async fn open(&self, settings: &mut MachineSettings) -> Result<(), OperationError> {
-        let (machine, mut volumes) = (node::machine_id::new(self.member.node()), Vec::new());
-        for mount in settings.wanted_volumes() {
-            let name = FullName::parse(&mount.name).map_err(NodeError::from)?;
-            volumes.push(self.open_latest(&name, mount, machine).await?);
-        }
+        let machine = node::machine_id::new(self.member.node());
+        let volumes = self.open_for(machine, settings.wanted_volumes()).await?;
         let writer = volumes.iter().any(|volume| volume.store.is_some()).then_some(machine);
         settings.set_volumes(volumes, writer);
         Ok(())
+    }
+
+    /// Like [`Self::open`], for a machine that has its ID. The mounts must have the full names of their volumes.
+    pub async fn open_for(&self, machine: MachineId, mounts: &[VolumeMount]) -> Result<Vec<Volume>, OperationError> {
+        let mut volumes = Vec::new();
+        for mount in mounts {
+            let name = FullName::parse(&mount.name).map_err(NodeError::from)?;
+            volumes.push(self.open_latest(&name, mount, machine).await?);
+        }
+        Ok(volumes)
     }
 
     /// Opens a volume as a machine that only reads it does. The cluster keeps the version for as long as the result lives.
@@ -79,7 +95,12 @@ impl LocalVolumes {
         Ok(self.open_content(&ImageKey { tenant: name.tenant.clone(), digest }, false).await?)
     }
 
-    async fn open_latest(&self, name: &FullName, mount: &VolumeMount, machine: MachineId) -> Result<Volume, OperationError> {
+    pub(super) async fn open_latest(
+        &self,
+        name: &FullName,
+        mount: &VolumeMount,
+        machine: MachineId,
+    ) -> Result<Volume, OperationError> {
         self.latest(name).await?;
         let mut opened = self.open_one(name, mount, machine).await;
         for _ in 1..OPEN_ATTEMPTS {
@@ -95,43 +116,97 @@ impl LocalVolumes {
         let (name, (volume, version)) = (name.clone(), super::publish::find(&*self.member.read().await?, name)?);
         let (key, node) = (ImageKey { tenant: name.tenant.clone(), digest: volume.digest }, self.member.node());
         if let Some(state::Writer { node, machine }) = volume.writer.filter(|_| wanted.is_persistent()) {
-            return Err(self.with_node_name(Refusal::VolumeLocked { name: name.name, machine, node }.into()).into());
+            return Err(self.describe_lock(Refusal::VolumeLocked { name: name.name, machine, node }.into()).into());
         }
         if !wanted.is_persistent() && !version.users.contains(&node) {
             self.propose(&name.tenant, VolumeStep::Uses(key.digest, true)).await?;
         }
         let _hold = self.catalog.hold(Scope::Copy(names::volume_version(&key))).await;
-        let content = self.open_content(&key, wanted.is_persistent()).await.map_err(|error| match error {
-            error if version.copies.contains(&node) || error.code() == api::ErrorCode::StoreFull => OperationError::from(error),
-            error => {
-                let state = self.member.consensus.stale();
-                let nodes: Vec<String> = version.copies.iter().map(|node| name_of(&state, *node)).collect();
-                ClusterError::VolumeUnavailable { name: name.clone(), node: nodes.join(" and "), detail: error.to_string() }
-                    .into()
-            }
-        })?;
-        let mount = Mount {
-            name: name.name.clone(),
-            path: wanted.path.clone(),
-            mode: wanted.mode.into(),
-            digest: key.digest,
-            size: content.size(),
-            has_overlay: wanted.mode == VolumeMode::Cow || wanted.mode == VolumeMode::Ro && !content.is_clean(),
-        };
+        let content = self.open_version(&name, &key, wanted.is_persistent()).await?;
         if !wanted.is_persistent() {
+            let mount = Mount {
+                name: name.name.clone(),
+                path: wanted.path.clone(),
+                mode: wanted.mode.into(),
+                digest: key.digest,
+                size: content.size(),
+                has_overlay: wanted.mode == VolumeMode::Cow || !content.is_clean(),
+            };
             return Ok(Volume { mount, base: content, store: None });
         }
         if !version.copies.contains(&node) {
             self.propose(&name.tenant, VolumeStep::Copied(key.digest)).await?;
         }
-        let file = names::volume_writer(&name.tenant, volume.id, machine);
-        let (writer, base) = Writer::new(file.clone(), &content);
-        self.writers.lock().insert(file, Arc::downgrade(&writer));
-        self.propose(&name.tenant, VolumeStep::Lock { name: name.name.clone(), machine, digest: key.digest }).await?;
 
+        // The machine may have had the volume before. Nothing that belongs to that lock may affect this one.
         let _publishing = self.publishing.lock().await;
+        let file = names::volume_writer(&name.tenant, volume.id, machine);
+        self.unlocking.lock().remove(&file);
+        if self.store().entry(&file).is_some() {
+            self.remove_writer(file.clone()).await?;
+        }
+
+        let written = self.add_writer(&name, &wanted.path, file, &content);
+        self.propose(&name.tenant, VolumeStep::Lock { name: name.name.clone(), machine, digest: key.digest }).await?;
         self.write_lineage(Lineage::begin(self.store(), &self.member, &name, &volume, machine)).await;
-        Ok(Volume { mount, base, store: Some(writer) })
+        Ok(written)
+    }
+
+    /// Returns a volume whose writes go to `file`. Its lock does not end for as long as it lives.
+    pub(super) fn add_writer(&self, name: &FullName, path: &str, file: FullName, content: &Content) -> Volume {
+        let writer = Writer::new(self.host.service().volumes(), name.name.clone(), file.clone(), content);
+        self.writers.lock().insert(file, Arc::downgrade(&writer));
+
+        let base = Arc::clone(content.stored());
+        let mount = Mount {
+            name: name.name.clone(),
+            path: path.to_owned(),
+            mode: Mode::Persistent,
+            digest: base.digest(),
+            size: content.size(),
+            has_overlay: false,
+        };
+        Volume { mount, base, store: Some(writer) }
+    }
+
+    /// Closes the writer with this file, if there is one, and deletes the file.
+    pub(super) async fn remove_writer(&self, file: FullName) -> Result<(), NodeError> {
+        let writer = self.writers.lock().remove(&file).and_then(|writer| writer.upgrade());
+        let removing = self.on_store(move |volumes| {
+            writer.iter().for_each(|writer| writer.close());
+            match volumes.store().remove(&file) {
+                Err(store::StoreError::UnknownName(_)) => Ok(()),
+                removed => {
+                    removed.inspect(|()| tracing::info!(%file, "deleted a file: its writer continues from a published version"))
+                }
+            }
+        });
+        removing.await
+    }
+
+    /// Makes sure that this node has a complete copy of a volume's version, and that the cluster knows this.
+    pub(super) async fn open_copy(&self, name: &FullName, digest: Digest) -> Result<Arc<Content>, OperationError> {
+        let key = ImageKey { tenant: name.tenant.clone(), digest };
+        let _hold = self.catalog.hold(Scope::Copy(names::volume_version(&key))).await;
+        let content = self.open_version(name, &key, true).await?;
+        self.propose(&name.tenant, VolumeStep::Copied(digest)).await?;
+        Ok(content)
+    }
+
+    /// Like [`Self::open_content`], but an error names the other nodes that should have supplied the version.
+    async fn open_version(&self, name: &FullName, key: &ImageKey, needs_copy: bool) -> Result<Arc<Content>, OperationError> {
+        let error = match self.open_content(key, needs_copy).await {
+            Ok(content) => return Ok(content),
+            Err(error) => error,
+        };
+
+        let state = self.member.consensus.stale();
+        let copies = state.volumes.versions.get(key).map(|version| version.copies.clone()).unwrap_or_default();
+        if copies.contains(&self.member.node()) || error.code() == api::ErrorCode::StoreFull {
+            return Err(error.into());
+        }
+        let nodes: Vec<String> = copies.iter().map(|node| name_of(&state, *node)).collect();
+        Err(ClusterError::VolumeUnavailable { name: name.clone(), node: nodes.join(" and "), detail: error.to_string() }.into())
     }
 
     /// Stores a lineage. After a failure, a rejoin brings the writes back as a new volume.
@@ -163,18 +238,26 @@ impl LocalVolumes {
 
     pub(crate) async fn propose(&self, tenant: &Tenant, step: VolumeStep) -> Result<(), ClusterError> {
         // The frequent steps can be repeated, and need no idempotency key.
-        let is_repeatable = matches!(step, VolumeStep::Commit { .. } | VolumeStep::Copied(_) | VolumeStep::Uses(..));
-        let command = Command::Volume { tenant: tenant.clone(), node: self.member.node(), step };
+        let is_repeatable =
+            matches!(step, VolumeStep::Commit { .. } | VolumeStep::Copied(_) | VolumeStep::Uses(..) | VolumeStep::Keep { .. });
         let once = (!is_repeatable).then(|| self.member.consensus.new_key());
-        let proposed = self.member.propose_with(once.as_ref().map(|key| key.id()), command).await;
-        proposed.map(drop).map_err(|error| self.with_node_name(error))
+        self.propose_with(once.as_ref().map(RequestKey::id), tenant, step).await
     }
 
-    /// Replaces the ID of a writer's node with its name. Other errors are unchanged.
-    fn with_node_name(&self, error: ClusterError) -> ClusterError {
+    pub(super) async fn propose_with(&self, key: Option<Uuid>, tenant: &Tenant, step: VolumeStep) -> Result<(), ClusterError> {
+        let command = Command::Volume { tenant: tenant.clone(), node: self.member.node(), step };
+        self.member.propose_with(key, command).await.map(drop).map_err(|error| self.describe_lock(error))
+    }
+
+    /// Says whether a volume's writer is paused, or else names its node. Other errors are unchanged.
+    fn describe_lock(&self, error: ClusterError) -> ClusterError {
+        let state = self.member.consensus.stale();
         match error {
+            ClusterError::Refused(Refusal::VolumeLocked { name, machine, .. }) if state.paused.contains_key(&machine) => {
+                ClusterError::VolumeHeld { name, machine }
+            }
             ClusterError::Refused(Refusal::VolumeLocked { name, machine, node }) => {
-                ClusterError::VolumeInUse { name, machine, node: name_of(&self.member.consensus.stale(), node) }
+                ClusterError::VolumeInUse { name, machine, node: name_of(&state, node) }
             }
             other => other,
         }

@@ -1,11 +1,13 @@
 //! Creating, listing, exporting and removing volumes (docs/design/volumes.md).
 
+mod frozen;
 mod handover;
 mod in_use;
 pub(crate) mod lineage;
 mod local;
 mod publish;
 mod rejoin;
+mod rollback;
 
 use std::fs::File;
 use std::io::{BufReader, Read};
@@ -22,7 +24,9 @@ use membership::placing::{check_format, name_of};
 use membership::{ClusterError, LocalNode, Membership, OperationError};
 use node::NodeError;
 use node::engine::named::Archive;
+use node::registry::Machine;
 use node::settings::generate_secret;
+use node::volumes::mounted_versions;
 use store::archive::{ArchiveError, Export, Import};
 use tenants::quotas::Quotas;
 use types::{DiskSize, FullName, Tenant};
@@ -34,6 +38,7 @@ use crate::import::{Importer, VolumeRecord};
 pub use local::LocalVolumes;
 pub use publish::PublishRequest;
 pub use rejoin::recover_writes;
+pub use rollback::Revert;
 
 /// The smallest size that has room for the journal and some files, in bytes.
 const SIZE_BYTES_MIN: u64 = 16 << 20;
@@ -173,7 +178,7 @@ impl Volumes {
         let Ok(volumes) = self.local_volumes() else { return Ok(state) };
         let mut checks = Vec::new();
         for ((tenant, name), volume) in &state.volumes.named {
-            let Some(writer) = volume.writer else { continue };
+            let Some(writer) = publish::active_writer(&state, volume) else { continue };
             let name = FullName { tenant: tenant.clone(), name: name.clone() };
             let is_up = state.nodes.get(&writer.node).is_some_and(|node| node.life == Life::Up);
             if is_up && caller.sees(tenant) && only.is_none_or(|only| *only == name) {
@@ -191,7 +196,7 @@ impl Volumes {
     /// Removes a volume. Machines and snapshots that have mounted it keep their version.
     ///
     /// # Errors
-    /// Fails if the volume is not found, or a machine writes to it.
+    /// Fails if the volume is not found, or a running or paused machine writes to it.
     pub async fn remove_volume(&self, caller: &Caller, given: &str) -> Result<Volume, OperationError> {
         let (name, volumes) = (volume_name(caller, given)?, self.local_volumes()?);
         // This ends the lock of a writer that has just been killed.
@@ -210,6 +215,30 @@ impl Volumes {
     /// Fails if the store cannot be written, or without a quorum.
     pub async fn publish_volume(&self, name: &str) -> Result<(), OperationError> {
         self.local_volumes()?.publish(&FullName::parse(name).map_err(NodeError::from)?).await
+    }
+
+    /// Checks that a machine can be frozen for a branch, a snapshot or a checkpoint.
+    ///
+    /// # Errors
+    /// Fails if the machine writes to a volume, and the cluster has no quorum or an older node.
+    pub async fn check_copyable(&self, machine: &Machine) -> Result<(), OperationError> {
+        if machine.writes_to_volume() {
+            let state = self.local.member()?.read().await?;
+            check_format(&state, format::WITH_KEY_REMOVAL, "copies of machines that write to volumes")?;
+        }
+        Ok(())
+    }
+
+    /// Makes sure that the cluster knows the versions that an image in this node's store has mounted.
+    pub(crate) async fn record_mounted(&self, image: &FullName) -> Result<(), OperationError> {
+        let Ok(volumes) = self.local_volumes() else { return Ok(()) };
+        if self.local.service().volumes().frozen().is_empty() || self.local.store().entry(image).is_none() {
+            return Ok(());
+        }
+
+        let name = image.clone();
+        let digests = volumes.on_store(move |local| Ok(mounted_versions(local.store().open_image(&name)?.head()))).await?;
+        volumes.record_frozen(&image.tenant, &digests).await
     }
 
     /// Flushes and unlocks the volumes that this node's machines write to. Call this before the engine stops.
@@ -304,6 +333,10 @@ fn view(state: &State, name: &FullName, volume: &state::Volume) -> Volume {
         // The first 48 bits of a version 7 UUID are its Unix time in milliseconds.
         created_unix_ms: volume.id.as_u64_pair().0 >> 16,
         copies: available.map(|node| name_of(state, *node)).collect(),
-        writer: volume.writer.map(|writer| VolumeWriter { machine: writer.machine, node: writer.node }),
+        writer: volume.writer.map(|writer| VolumeWriter {
+            machine: writer.machine,
+            node: writer.node,
+            is_paused: state.paused.contains_key(&writer.machine),
+        }),
     }
 }

@@ -1,5 +1,5 @@
 //! Publishes what this node's writers have flushed. A flush changes only the local store; the cluster learns of it when another
-//! machine mounts the volume, at intervals, and when the writer has ended.
+//! machine mounts the volume, at intervals, and when the writer has ended or detached it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -17,7 +17,7 @@ use membership::placing::name_of;
 use membership::{ClusterError, OperationError};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-use types::FullName;
+use types::{FullName, MachineId};
 
 use super::lineage::Lineage;
 use super::local::LocalVolumes;
@@ -147,13 +147,40 @@ impl LocalVolumes {
             // A file from before a repair is deleted after the lock has ended only if it is adopted first.
             let digest = self.host.service().images().store().entry(&own_file).and_then(|entry| entry.digest);
             if let Some(digest) = digest
-                && let Err(error) = self.catalog.adopt(NamedImage { name: own_file, digest }).await
+                && let Err(error) = self.catalog.adopt(NamedImage { name: own_file.clone(), digest }).await
             {
                 tracing::debug!(volume = %name, %error, "cannot adopt the file of a volume's writer");
             }
-            self.propose(&name.tenant, VolumeStep::Unlock { name: name.name.clone(), machine }).await?;
+            self.unlock(name, machine, own_file).await?;
         }
         Ok(())
+    }
+
+    async fn unlock(&self, name: &FullName, machine: MachineId, file: FullName) -> Result<(), ClusterError> {
+        let key = self.unlocking.lock().entry(file.clone()).or_insert_with(|| self.member.consensus.new_key()).id();
+        let step = VolumeStep::Unlock { name: name.name.clone(), machine };
+        let unlocked = self.propose_with(Some(key), &name.tenant, step).await;
+        if !matches!(unlocked, Err(ClusterError::Consensus(_))) {
+            self.unlocking.lock().remove(&file);
+        }
+        unlocked
+    }
+
+    /// Publishes and unlocks a volume that a machine no longer has, although its ID lives on.
+    pub async fn release_written(&self, name: &FullName, machine: MachineId) -> Result<(), OperationError> {
+        let file = self.member.consensus.stale().volumes.get(name).map(|of| names::volume_writer(&name.tenant, of.id, machine));
+        let writer = file.and_then(|file| self.writers.lock().get(&file).and_then(Weak::upgrade).map(|writer| (file, writer)));
+
+        // The disks of a worker that was just killed may still be open.
+        if let Some((file, writer)) = writer {
+            let closing = self.on_store(move |_| {
+                writer.close();
+                Ok(())
+            });
+            closing.await?;
+            self.writers.lock().remove(&file);
+        }
+        self.publish(name).await
     }
 
     /// Flushes and unlocks this node's volumes before it shuts down, and gives another node some time to copy them.
@@ -209,6 +236,7 @@ impl LocalVolumes {
             self.writers.lock().retain(|_, writer| writer.strong_count() > 0);
             let locked = self.locked(&self.member.consensus.stale());
             published.retain(|file, _| locked.contains_key(file));
+            self.unlocking.lock().retain(|file, _| locked.contains_key(file));
             for (file, name) in locked {
                 let last = published.entry(file.clone()).or_insert_with(Instant::now);
                 if self.is_writing(&file) && last.elapsed() < PUBLISH_INTERVAL {
@@ -236,7 +264,7 @@ impl LocalVolumes {
 }
 
 /// Returns a volume's writer, unless it is paused. All writes of a paused machine are published, and its lock stays.
-fn active_writer(state: &State, volume: &Volume) -> Option<Writer> {
+pub(super) fn active_writer(state: &State, volume: &Volume) -> Option<Writer> {
     volume.writer.filter(|writer| !state.paused.contains_key(&writer.machine))
 }
 
