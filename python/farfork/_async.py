@@ -31,6 +31,8 @@ class AsyncMachine(BaseMachine[AsyncNode]):
 
     info = awaitable(BaseMachine[AsyncNode]._info)
     set_lifetime = awaitable(BaseMachine[AsyncNode]._set_lifetime)
+    attach_volumes = awaitable(BaseMachine[AsyncNode]._attach_volumes)
+    detach_volumes = awaitable(BaseMachine[AsyncNode]._detach_volumes)
     pause = awaitable(BaseMachine[AsyncNode]._pause)
     resume = awaitable(BaseMachine[AsyncNode]._resume)
     snapshot = awaitable(BaseMachine[AsyncNode]._snapshot)

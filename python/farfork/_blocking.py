@@ -30,6 +30,8 @@ class Machine(BaseMachine[Node]):
 
     info = blocking(BaseMachine[Node]._info)
     set_lifetime = blocking(BaseMachine[Node]._set_lifetime)
+    attach_volumes = blocking(BaseMachine[Node]._attach_volumes)
+    detach_volumes = blocking(BaseMachine[Node]._detach_volumes)
     pause = blocking(BaseMachine[Node]._pause)
     resume = blocking(BaseMachine[Node]._resume)
     snapshot = blocking(BaseMachine[Node]._snapshot)

@@ -301,6 +301,14 @@ class BaseMachine(ABC, Generic[N]):
         """Sets the machine's remaining lifetime in seconds. None means unlimited."""
         await self._api.call("POST", f"/v1/machines/{self.id}/lifetime", lifetime_ms=milliseconds(seconds))
 
+    async def _attach_volumes(self, *volumes: str, fill: bool = False) -> None:
+        """Mounts volumes, each given as `NAME:/PATH[:MODE]`. With `fill`, an empty one first gets the files that it covers."""
+        await self._api.call("POST", f"/v1/machines/{self.id}/volumes/attach", volumes=mounts_of(volumes), fill=fill)
+
+    async def _detach_volumes(self, *paths: str) -> None:
+        """Unmounts the volumes at these paths, or else all. Changes to a `cow` volume are discarded."""
+        await self._api.call("POST", f"/v1/machines/{self.id}/volumes/detach", paths=list(paths))
+
     async def _pause(self) -> None:
         await self._api.call("POST", f"/v1/machines/{self.id}/pause")
 

@@ -2,7 +2,7 @@
 
 import { CommandError, ConflictError, errorOf, FarforkError, hasCode } from "./errors.js";
 import type { Api, Cancellable, Schemas } from "./http.js";
-import { argumentsOf, type Command, forkFields, type Terms } from "./terms.js";
+import { argumentsOf, type Command, forkFields, mountOf, type Terms } from "./terms.js";
 
 export interface ProgramOptions extends Cancellable {
   env?: Record<string, string>;
@@ -219,6 +219,17 @@ export class Machine implements AsyncDisposable {
   /** Sets the machine's remaining lifetime. `null` means unlimited. */
   async setLifetime(lifetimeMs: number | null): Promise<void> {
     await this.#api.call("post", "/v1/machines/{id}/lifetime", { path: this.#path, body: { lifetime_ms: lifetimeMs } });
+  }
+
+  /** Mounts volumes, each given as `NAME:/PATH[:MODE]`. With `fill`, an empty one first gets the files that it covers. */
+  async attachVolumes(volumes: string[], { fill = false }: { fill?: boolean } = {}): Promise<void> {
+    const body = { volumes: volumes.map(mountOf), fill };
+    await this.#api.call("post", "/v1/machines/{id}/volumes/attach", { path: this.#path, body });
+  }
+
+  /** Unmounts the volumes at these paths, or else all. Changes to a `cow` volume are discarded. */
+  async detachVolumes(paths: string[] = []): Promise<void> {
+    await this.#api.call("post", "/v1/machines/{id}/volumes/detach", { path: this.#path, body: { paths } });
   }
 
   async pause(): Promise<void> {

@@ -96,7 +96,7 @@ function joinsOf({ join = [], aliases = [] }: JoinOptions): Schemas["NetworkJoin
   return join.length ? join.map((name) => ({ name, aliases })) : undefined;
 }
 
-function mountOf(volume: string): Schemas["VolumeMount"] {
+export function mountOf(volume: string): Schemas["VolumeMount"] {
   const [name, path, mode, ...more] = volume.split(":");
   if (!name || !path || more.length) throw new TypeError("write each volume as NAME:/PATH, NAME:/PATH:ro or NAME:/PATH:cow");
   return { name, path, mode: mode as Schemas["VolumeMode"] | undefined };

@@ -97,7 +97,8 @@ fn examine(recovery: &Recovery, path: &Path) -> Result<Report, CliError> {
     let mut objects = Catalog::of(state).objects();
     objects.retain(|object| object.kind != control::catalog::Kind::Cache && !is_here(object));
     let mut elsewhere: Vec<String> = objects.iter().map(ToString::to_string).collect();
-    for ((tenant, name), _) in state.volumes.named.iter().filter(|(_, of)| of.writer.is_some_and(|writer| writer.node != own)) {
+    let runs_elsewhere = |writer: control::state::Writer| writer.node != own && !state.paused.contains_key(&writer.machine);
+    for ((tenant, name), _) in state.volumes.named.iter().filter(|(_, of)| of.writer.is_some_and(runs_elsewhere)) {
         elsewhere
             .push(format!("the latest writes to volume {}", types::FullName { tenant: tenant.clone(), name: name.clone() }));
     }

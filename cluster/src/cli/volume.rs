@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use api::client::Parsed;
-use api::wire::{CreateVolumeQuery, Volume};
+use api::wire::{AttachVolumesRequest, CreateVolumeQuery, DetachVolumesRequest, Machine, Volume, VolumeMount, VolumeWriter};
 use clap::{Args, Subcommand};
 
 use super::error::CliError;
-use super::names::full_name;
-use super::output::{one_line, short, table};
+use super::lifetime::mount;
+use super::names::{full_name, machine};
+use super::output::{one_line, or_dash, short, shown_as, table};
 use super::progress::Progress;
 use super::template::archive;
 use super::{Context, size, upload};
@@ -24,7 +25,7 @@ const EXPORT_MAGIC: &[u8] = b"ffimage\x1a";
 #[error("--from needs a directory or a tar archive, but this file was exported by farfork")]
 struct IsExport;
 
-/// Create, list, export and remove volumes
+/// Create, attach, list, export and remove volumes
 ///
 /// A volume is a file system in the cluster's store. Machines on any node mount it with `--volume`, and read it on demand.
 #[derive(Debug, Args)]
@@ -54,6 +55,37 @@ enum Command {
         #[arg(long, value_name = "SIZE", value_parser = size::parse)]
         size: Option<u64>,
     },
+    /// Mount volumes in a running machine
+    ///
+    /// Either all are mounted, or none. Programs that already use a covered directory are not restarted.
+    #[command(
+        after_help = "Examples:\n  farfork volume attach a data:/data:ro\n  farfork volume attach a db:/var/lib/db --fill"
+    )]
+    Attach {
+        /// Name or ID of the machine
+        #[arg(value_name = "MACHINE", value_parser = machine)]
+        id: String,
+        /// Volume and mount point. By default the machine writes to the volume itself; `ro` is read-only, and with `cow` it has
+        /// its own changes
+        #[arg(required = true, value_name = "NAME:/PATH[:ro|cow]", value_parser = mount)]
+        volumes: Vec<VolumeMount>,
+        /// Give an empty volume the files, owner and mode of the directory that it covers
+        #[arg(long)]
+        fill: bool,
+    },
+    /// Unmount volumes in a running machine
+    ///
+    /// A writable volume keeps all writes, and another machine can mount it at once. Changes to a `cow` volume are discarded.
+    /// Refused while a program uses the volume.
+    #[command(after_help = "Examples:\n  farfork volume detach a /data\n  farfork volume detach a")]
+    Detach {
+        /// Name or ID of the machine
+        #[arg(value_name = "MACHINE", value_parser = machine)]
+        id: String,
+        /// Mount point of a volume [default: all]
+        #[arg(value_name = "PATH")]
+        paths: Vec<String>,
+    },
     /// List volumes
     #[command(after_help = "Example:\n  farfork volume ls")]
     Ls,
@@ -79,7 +111,7 @@ enum Command {
     },
     /// Remove a volume
     ///
-    /// Refused while a machine writes to it. Machines and snapshots that have mounted it with `ro` or `cow` keep its data.
+    /// Refused while a running or paused machine writes to it. Machines and snapshots that have mounted it with `ro` or `cow` keep its data.
     #[command(after_help = "Example:\n  farfork volume rm data")]
     Rm {
         /// Name of the volume
@@ -94,6 +126,14 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
             let size_bytes = size.map(|bytes| bytes.checked_next_multiple_of(types::DiskSize::STEP).unwrap_or(bytes));
             let answer = create(&name, from, CreateVolumeQuery { size_bytes }, context).await?;
             context.output.answer(&answer.raw, || list(std::slice::from_ref(&answer.value)))?;
+        }
+        Command::Attach { id, volumes, fill } => {
+            let answer = context.client.attach_volumes(&id, &AttachVolumesRequest { volumes, fill }).await?;
+            context.output.answer(&answer.raw, || describe_mounts(&id, &answer.value.machine))?;
+        }
+        Command::Detach { id, paths } => {
+            let answer = context.client.detach_volumes(&id, &DetachVolumesRequest { paths }).await?;
+            context.output.answer(&answer.raw, || describe_mounts(&id, &answer.value.machine))?;
         }
         Command::Ls => {
             let answer = context.client.volumes().await?;
@@ -172,10 +212,21 @@ fn copy_archive(mut archive: impl Read, body: &mut impl Write) -> io::Result<()>
     io::copy(&mut archive, body).map(drop)
 }
 
+fn describe_mounts(given: &str, machine: &Machine) -> String {
+    let mounts: Vec<String> = machine.volumes.iter().map(ToString::to_string).collect();
+    let mounts = if mounts.is_empty() { "no volumes".to_owned() } else { mounts.join(", ") };
+    format!("{} has {mounts}\n", shown_as(given, machine.id))
+}
+
+fn describe_writer(writer: &VolumeWriter) -> String {
+    let id = short(writer.machine.as_uuid());
+    if writer.is_paused { format!("{id} (paused)") } else { id }
+}
+
 fn list(volumes: &[Volume]) -> String {
     let now = identity::clock::wall();
     let row = |volume: &Volume| {
-        let writer = volume.writer.as_ref().map_or_else(|| "-".to_owned(), |writer| short(writer.machine.as_uuid()));
+        let writer = or_dash(volume.writer.as_ref().map(describe_writer));
         let (size, data) = (size::bytes(volume.size_bytes), size::bytes(volume.data_bytes));
         [volume.name.clone(), size, data, size::age(volume.created_unix_ms, now), volume.copies.join(","), writer]
     };

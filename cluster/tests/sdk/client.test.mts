@@ -177,6 +177,13 @@ test("volumes, jobs and builds", async () => {
   const job = await client.submit("py", [1, "a"], { eval: "INPUT * int(open('/n/link').read())", volumes: ["typed:/n:ro"] });
   const values = (await job.results()).map((result) => result.value);
   assert.deepEqual(values, ["21", `'${"a".repeat(21)}'`]);
+  {
+    await using machine = (await client.fork("py")).at(0);
+    await machine.attachVolumes(["typed:/n:ro"]);
+    assert.equal((await machine.run("cat /n/link")).stdout, "21");
+    await machine.detachVolumes(["/n"]);
+    await assert.rejects(machine.detachVolumes(["/n"]), /has no volume/);
+  }
   await client.removeVolume("typed");
   assert.deepEqual(await client.volumes(), []);
   const sleeping = await client.submit("py", 1, { command: "sleep 600" });

@@ -497,6 +497,10 @@ def test_volumes(tmp_path: Path) -> None:
     with client.fork("py", volumes=["numbers:/n"]) as (writer,):
         writer.run("echo 42 >/n/input")
         assert [volume.writer for volume in client.volumes()] == [writer.id]
+        writer.detach_volumes()
+        assert [volume.writer for volume in client.volumes()] == [None]
+        writer.attach_volumes("numbers:/again:ro")
+        assert writer.run("cat /again/input").stdout == "42\n"
     job = client.submit("py", 2, command="cat /n/input", volumes=["numbers:/n:ro"])
     assert [result.stdout for result in job.results()] == ["42\n"] * 2
     client.remove_volume("numbers")

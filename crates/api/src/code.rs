@@ -316,9 +316,9 @@ pub enum ErrorCode {
     ///
     /// Check that it is running, and that UDP packets reach its port.
     Unreachable,
-    /// A machine writes to the volume. Meanwhile no other can, the volume cannot be removed, and the machine cannot be branched.
+    /// A running or paused machine writes to the volume. Meanwhile no other can, and the volume cannot be removed.
     ///
-    /// Kill that machine, or mount the volume with the mode `ro` or `cow`.
+    /// Detach the volume from that machine, kill the machine, or mount the volume with the mode `ro` or `cow`.
     VolumeInUse,
     /// A child's memory does not match its image, or the child could not prove that it does.
     ///

@@ -112,6 +112,8 @@ fn declare_routes() -> Routes {
     routes.public(SUBMIT, routes!(volumes::create));
     routes.public(READ, routes!(volumes::show));
     routes.public(SUBMIT, routes!(volumes::remove));
+    routes.public(SUBMIT, routes!(volumes::attach));
+    routes.public(SUBMIT, routes!(volumes::detach));
     routes.public(SUBMIT, routes!(archive::export_volume));
     routes.public(SUBMIT, routes!(archive::import_volume));
     routes.public(READ, routes!(networks::list));

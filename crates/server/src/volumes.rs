@@ -1,7 +1,9 @@
 //! Handlers for volumes.
 
 use api::Caller;
-use api::wire::{CreateVolumeQuery, ErrorAnswer, Volume, VolumesAnswer};
+use api::wire::{
+    AttachVolumesRequest, CreateVolumeQuery, DetachVolumesRequest, ErrorAnswer, MachineAnswer, Volume, VolumesAnswer,
+};
 use axum::Json;
 use axum::extract::{Extension, Request, State as Shared};
 use tokio::sync::mpsc;
@@ -10,7 +12,7 @@ use tokio_util::io::StreamReader;
 use super::app::App;
 use super::archive::{CHUNKS_BUFFERED, feed};
 use super::error::ApiError;
-use super::extract::{PathText, QueryOf};
+use super::extract::{JsonBody, PathText, QueryOf};
 
 /// Lists volumes
 #[utoipa::path(
@@ -85,9 +87,56 @@ pub(crate) async fn show(
     Ok(Json(app.services().volumes.show_volume(&caller, &name).await?))
 }
 
+/// Attaches volumes to a running machine
+///
+/// Either all are mounted, or none. Programs that already use a covered directory are not restarted.
+#[utoipa::path(
+    post,
+    path = "/v1/machines/{id}/volumes/attach",
+    tag = "volumes",
+    params(("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID")),
+    request_body = AttachVolumesRequest,
+    responses(
+        (status = 200, description = "The machine, with its volumes", body = MachineAnswer),
+        (status = "4XX", description = "Refused; VOLUME_IN_USE if a volume has another writer", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn attach(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    PathText(id): PathText,
+    JsonBody(request): JsonBody<AttachVolumesRequest>,
+) -> Result<Json<MachineAnswer>, ApiError> {
+    Ok(Json(app.services().attachments.attach(&caller, &id, request).await?))
+}
+
+/// Detaches volumes from a running machine
+///
+/// Each is unmounted with the mounts within it. A writable one keeps all writes, and another machine can mount it at once. Changes
+/// to a `cow` volume are discarded.
+#[utoipa::path(
+    post,
+    path = "/v1/machines/{id}/volumes/detach",
+    tag = "volumes",
+    params(("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID")),
+    request_body = DetachVolumesRequest,
+    responses(
+        (status = 200, description = "The machine, with its remaining volumes", body = MachineAnswer),
+        (status = "4XX", description = "Refused; REFUSED if a program uses a volume, which then stays", body = ErrorAnswer)
+    )
+)]
+pub(crate) async fn detach(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    PathText(id): PathText,
+    JsonBody(request): JsonBody<DetachVolumesRequest>,
+) -> Result<Json<MachineAnswer>, ApiError> {
+    Ok(Json(app.services().attachments.detach(&caller, &id, request).await?))
+}
+
 /// Removes a volume
 ///
-/// Refused while a machine writes to it. Machines and snapshots that have mounted it with `ro` or `cow` keep its data.
+/// Refused while a running or paused machine writes to it. Machines and snapshots that have mounted it with `ro` or `cow` keep its data.
 #[utoipa::path(
     delete,
     path = "/v1/volumes/{name}",

@@ -162,6 +162,20 @@ pub(super) const SECTIONS: [(&str, &[Example]); 14] = [
                 &["curl --silent --unix-socket /run/farfork/farfork.sock http://node/v1/volumes/data/archive > data.volume"],
             ),
             runs("volumes_import_volume", &["ask /v1/volumes/copy/archive --upload-file data.volume | jq .name"]),
+            runs(
+                "volumes_attach",
+                &[
+                    "writer=$(ask /v1/forks -d '{\"from\":{\"template\":\"base\"}}' | jq -r '.children[0].id')",
+                    "ask /v1/machines/$writer/volumes/attach -d '{\"volumes\":[{\"name\":\"data\",\"path\":\"/data\"}]}' | jq .machine.volumes",
+                ],
+            ),
+            runs(
+                "volumes_detach",
+                &[
+                    "ask /v1/machines/$writer/volumes/detach -d '{\"paths\":[\"/data\"]}' | jq .machine.id",
+                    "ask /v1/machines/$writer -X DELETE",
+                ],
+            ),
             runs("volumes_remove", &["ask /v1/volumes/data -X DELETE | jq .name"]),
         ],
     ),

@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 
 use super::path::path;
 use super::{BodyStream, Client, ClientError, Parsed};
-use crate::wire::{CreateVolumeQuery, Volume, VolumesAnswer};
+use crate::wire::{AttachVolumesRequest, CreateVolumeQuery, DetachVolumesRequest, MachineAnswer, Volume, VolumesAnswer};
 
 impl Client {
     /// Creates a volume with the files of a tar archive, which may have no bytes.
@@ -52,10 +52,26 @@ impl Client {
         self.get(&path(&["volumes"])).await
     }
 
+    /// Mounts volumes in a running machine, all or none.
+    ///
+    /// # Errors
+    /// Fails if the machine is not running, or a volume is not found or has another writer.
+    pub async fn attach_volumes(&self, id: &str, request: &AttachVolumesRequest) -> Result<Parsed<MachineAnswer>, ClientError> {
+        self.post(&path(&["machines", id, "volumes", "attach"]), request).await
+    }
+
+    /// Unmounts volumes in a running machine. Afterwards any other machine can write to them.
+    ///
+    /// # Errors
+    /// Fails if the machine is not running, has no volume at one of the paths, or still uses one.
+    pub async fn detach_volumes(&self, id: &str, request: &DetachVolumesRequest) -> Result<Parsed<MachineAnswer>, ClientError> {
+        self.post(&path(&["machines", id, "volumes", "detach"]), request).await
+    }
+
     /// Removes a volume, and returns its last description.
     ///
     /// # Errors
-    /// Fails if the volume is not found, or a machine writes to it.
+    /// Fails if the volume is not found, or a running or paused machine writes to it.
     pub async fn remove_volume(&self, name: &str) -> Result<Parsed<Volume>, ClientError> {
         self.call(Method::DELETE, &path(&["volumes", name]), Bytes::new()).await
     }

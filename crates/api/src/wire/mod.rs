@@ -82,7 +82,9 @@ use types::{ImageId, MachineId};
 pub use users::{UserAnswer, UserRequest, UserRow, UsersAnswer, WhoAnswer};
 use utoipa::{IntoParams, ToSchema};
 use uuid::Uuid;
-pub use volume::{CreateVolumeQuery, Volume, VolumeMode, VolumeMount, VolumeWriter, VolumesAnswer};
+pub use volume::{
+    AttachVolumesRequest, CreateVolumeQuery, DetachVolumesRequest, Volume, VolumeMode, VolumeMount, VolumeWriter, VolumesAnswer,
+};
 
 use crate::code::ErrorCode;
 

@@ -26,13 +26,33 @@ pub struct VolumeMount {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum VolumeMode {
-    /// They change the volume. It has one such writer at a time, which cannot be branched or paused.
+    /// They change the volume. It has one such writer at a time, whose branches and snapshots get it as `cow`.
     #[default]
     Rw,
     /// They fail.
     Ro,
     /// They belong to the machine, and fork with it.
     Cow,
+}
+
+/// Request to mount volumes in a running machine.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AttachVolumesRequest {
+    /// The volumes. One that the machine already has at the same path and in the same mode is left as it is.
+    pub volumes: Vec<VolumeMount>,
+    /// Whether an empty volume that is not `ro` first gets the files, owner and mode of the directory that it covers.
+    #[serde(default)]
+    pub fill: bool,
+}
+
+/// Request to unmount volumes in a running machine.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct DetachVolumesRequest {
+    /// Mount points of the volumes. Without any, all volumes are detached.
+    #[serde(default)]
+    pub paths: Vec<String>,
 }
 
 /// Query for creating a volume.
@@ -70,9 +90,12 @@ pub struct VolumeWriter {
     /// ID of the machine.
     #[schema(value_type = String, format = "uuid")]
     pub machine: MachineId,
-    /// ID of its node.
+    /// ID of its node. For a paused machine, the node that has last held the volume for it.
     #[schema(value_type = String, format = "uuid")]
     pub node: NodeId,
+    /// Whether the machine is paused. It keeps the volume until it is killed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_paused: bool,
 }
 
 /// List of volumes.
