@@ -34,7 +34,7 @@ const OPERATIONS: [(&str, Operation); 9] = [
     ("rollback", |stage, id| stage.run(&["checkpoint", id]).and_then(|_| stage.same(id, &["rollback", id]))),
     ("move", |stage, id| stage.same(id, &["move", id, "--to", "node-0"])),
     ("adopt", adopt),
-    ("snapshot", |stage, id| stage.run(&["snapshot", id, "saved"]).and_then(|_| stage.child(&["fork", "saved"]))),
+    ("snapshot", snapshot),
     ("merge", merge),
     ("node stop", stop_node),
 ];
@@ -68,8 +68,6 @@ const PROPERTIES: [(&str, Property); 11] = [
 /// Two nodes, of which `node-0` stays up.
 struct Stage {
     cluster: Cluster,
-    /// A branch of the current machine that writes to a volume.
-    writer: Option<String>,
 }
 
 /// A machine after an operation.
@@ -94,20 +92,19 @@ fn real_operations_keep_reset_or_refuse_each_property_as_the_manual_says() {
         let id = stage.fork_with_all_properties();
         let writer = stage.child(&["branch", &id, "--volume", "home:/home"]).unwrap();
         sh(stage.node(), &writer, &format!("echo {name} >/home/file"));
-        stage.writer = Some(writer.clone());
         // A node stops for all its machines at once.
-        let refusal = if name == "node stop" { None } else { operation(&mut stage, &writer).err() };
+        let of_writer = if name == "node stop" { Ok(writer.clone()) } else { operation(&mut stage, &writer) };
         let after = operation(&mut stage, &id).unwrap_or_else(|said| panic!("{name}: {said:?}"));
         let subject = Subject::new(&stage, &after);
         for ((_, is_kept), row) in PROPERTIES.iter().zip(&mut rows) {
             row.push(if is_kept(&subject) { "kept" } else { "reset" });
         }
         let is_running = stage.node().machines().contains(&writer);
-        writer_row.push(match refusal {
-            Some(said) if is_running && said.err.contains("writes to") && said.err.contains("volume") => "refused",
-            Some(said) => panic!("{name}: {said:?}"),
-            None if is_running => "kept",
-            None => "killed",
+        writer_row.push(match of_writer {
+            Err(said) if is_running && said.err.contains("writes to") && said.err.contains("volume") => "refused",
+            Err(said) => panic!("{name}: {said:?}"),
+            Ok(after) if is_running => stage.state_of_home(&after, name),
+            Ok(_) => "killed",
         });
         stage.node().json(&["kill", "--all"]);
         let reader = stage.child(&["fork", TEMPLATE.name, "--on", "node-0", "--volume", "home:/home:ro"]).unwrap();
@@ -132,8 +129,7 @@ fn check_page(table: &str) {
 /// Adopts a branch on another node whose command has lifted every restriction.
 fn adopt(stage: &mut Stage, id: &str) -> Result<String, CliOutput> {
     let lifted = "--on node-0 --network --allow 0.0.0.0/0 --limit 96MiB --cpu-limit 4 --disk-rate 2GiB --network-rate 2GiB";
-    let parent = stage.forkable(id);
-    let child = stage.child(&["branch", &parent].into_iter().chain(lifted.split(' ')).collect::<Vec<_>>()).unwrap();
+    let child = stage.child(&["branch", id].into_iter().chain(lifted.split(' ')).collect::<Vec<_>>()).unwrap();
     sh(stage.node(), &child, &format!("wget -qO /tmp/of-child {FORBIDDEN}"));
     stage.run(&["adopt", &child, "--as", id])?;
     sh(stage.node(), id, "test -s /tmp/of-child");
@@ -141,9 +137,15 @@ fn adopt(stage: &mut Stage, id: &str) -> Result<String, CliOutput> {
     Ok(id.to_owned())
 }
 
+fn snapshot(stage: &mut Stage, id: &str) -> Result<String, CliOutput> {
+    let name = format!("saved-{id}");
+    stage.run(&["snapshot", id, &name])?;
+    stage.child(&["fork", &name])
+}
+
 /// Merges a branch on another node, with changes on its disk and in its `cow` volume.
 fn merge(stage: &mut Stage, id: &str) -> Result<String, CliOutput> {
-    let child = stage.child(&["branch", &stage.forkable(id), "--on", "node-0"]).unwrap();
+    let child = stage.child(&["branch", id, "--on", "node-0"]).unwrap();
     sh(stage.node(), &child, "touch /of-child /cow/of-child");
     assert_eq!(super::diffs::changes(&stage.node().json(&["diff", &child])), ["added /cow/of-child", "added /of-child"]);
     stage.run(&["merge", &child, "--into", id])?;
@@ -184,7 +186,7 @@ impl Stage {
         }
         std::fs::write(&file, SECRET).unwrap();
         node.json(&["secret", "set", "api", "--host", "api.test", "--allow-http", "--from-file", file.to_str().unwrap()]);
-        Self { cluster, writer: None }
+        Self { cluster }
     }
 
     fn node(&self) -> &Node {
@@ -202,10 +204,16 @@ impl Stage {
         id
     }
 
-    /// Returns the machine itself, or the parent of the writer, which cannot be branched.
-    fn forkable(&self, id: &str) -> String {
-        let parent = || self.node().json(&["show", id])["machine"]["parent"].as_str().unwrap().to_owned();
-        if self.writer.as_deref() == Some(id) { parent() } else { id.to_owned() }
+    /// Checks the content of the writable volume in a machine that continues from the writer, and returns its cell in the table.
+    fn state_of_home(&self, id: &str, content: &str) -> &'static str {
+        assert_eq!(sh(self.node(), id, "cat /home/file"), content);
+        let shown = self.node().json(&["show", id]);
+        let home = shown["machine"]["volumes"].as_array().unwrap().iter().find(|mount| mount["path"] == "/home").unwrap();
+        match home["mode"].as_str() {
+            Some("rw") => "kept",
+            Some("cow") => "copied",
+            _ => panic!("{home}"),
+        }
     }
 
     fn run(&self, arguments: &[&str]) -> Result<Value, CliOutput> {

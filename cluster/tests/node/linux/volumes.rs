@@ -136,9 +136,7 @@ fn real_persistent_volume_has_one_writer_and_survives_a_crash() {
     // A kill flushes what the guest has not.
     let first = mount(node, "home:/h", 0);
     sh(node, &first, "echo one >/h/log");
-    for arguments in
-        [&["fork", BASE.name, "--volume", "home:/h"][..], &["branch", &first], &["pause", &first], &["volume", "rm", "home"]]
-    {
+    for arguments in [&["fork", BASE.name, "--volume", "home:/h"][..], &["volume", "rm", "home"]] {
         refused(node, arguments, "VOLUME_IN_USE");
     }
     let in_use = format!("volume home is in use: machine {first} on node node-0 writes to it");
@@ -146,7 +144,6 @@ fn real_persistent_volume_has_one_writer_and_survives_a_crash() {
     refused(node, &["fork", BASE.name, "--volume", "home:/h", "--on", "node-1"], &format!("node node-1: {in_use}"));
     let said = node.cli(&["fork", BASE.name, "--volume", "home:/h"]);
     assert!(said.err.contains(&in_use) && !said.err.contains(" 1 on node "), "{said:?}");
-    refused(node, &["rollback", &first], "it writes to a volume");
     assert_eq!(listed(node)["writer"]["machine"], first);
     node.json(&["kill", &first]);
     let job = node.cli(&["run", BASE.name, "-n", "1", "--volume", "home:/h", "--", "sh", "-c", "echo two >>/h/log"]);
@@ -202,6 +199,135 @@ fn real_persistent_volume_has_one_writer_and_survives_a_crash() {
     node.json(&["kill", "--all"]);
     node.json(&["volume", "rm", "home"]);
     in_time("all versions are deleted", || !has_volume_files(&cluster, 0) && !has_volume_files(&cluster, 1));
+}
+
+/// Returns the mounts of a machine, each as `NAME:/PATH:MODE`.
+fn mounts_of(node: &Node, machine: &str) -> Vec<String> {
+    let shown = node.json(&["show", machine]);
+    let text = |mount: &Value| ["name", "path", "mode"].map(|field| mount[field].as_str().unwrap()).join(":");
+    shown["machine"]["volumes"].as_array().into_iter().flatten().map(text).collect()
+}
+
+#[test]
+fn real_volumes_are_attached_and_detached_while_their_machine_runs() {
+    let cluster = Cluster::for_linux("attach", 2, 1);
+    let node = cluster.node(0);
+    provide(node, BASE);
+    for name in ["a", "b"] {
+        node.json(&["volume", "create", name, "--size", "16MiB"]);
+    }
+    let [machine, other] = ["node-1", "node-0"].map(|on| only_child(&node.json(&["fork", BASE.name, "--on", on])));
+    let attach = |machine: &str, more: &[&str]| node.json(&[&["volume", "attach", machine], more].concat());
+    sh(node, &machine, "mount --make-rshared / && mkdir -m 700 /d && echo image >/d/file && chown -R 1000 /d");
+
+    for (mounts, cause) in [
+        (["a:/d", "absent:/e"], "UNKNOWN_VOLUME"),
+        (["a:/d", "b:/bin/sh/e"], "creating /bin/sh/e"),
+        (["a:/d", "b:/d/"], "hide another volume"),
+    ] {
+        refused(node, &[&["volume", "attach", machine.as_str()], &mounts[..]].concat(), cause);
+        assert!(mounts_of(node, &machine).is_empty(), "{mounts:?}");
+    }
+
+    // The second request finds its mounts, and changes nothing.
+    for _ in 0..2 {
+        attach(&machine, &["b:/d/inner", "a:/d", "--fill"]);
+    }
+    assert_eq!(mounts_of(node, &machine), ["a:/d:rw", "b:/d/inner:rw"]);
+    let filled = "stat -c '%a %u' /d /d/inner; cat /d/file; ls /d/inner; echo cached >>/d/file";
+    assert_eq!(sh(node, &machine, filled), "700 1000\n755 0\nimage");
+    refused(node, &["volume", "attach", &other, "a:/d"], "VOLUME_IN_USE");
+    refused(node, &["volume", "detach", &machine, "/absent"], "has no volume at");
+    refused(node, &["volume", "detach", &machine, "/d"], "another volume is mounted at /d/inner");
+
+    // A busy volume keeps the mounts within it.
+    sh(node, &machine, "cd /d/inner; mkdir t; mount -t tmpfs none t; touch t/kept; sleep 1000 >/dev/null 2>&1 </dev/null &");
+    refused(node, &["volume", "detach", &machine], "REFUSED");
+    sh(node, &machine, "test -e /d/inner/t/kept && killall sleep");
+    node.json(&["volume", "detach", &machine]);
+    assert_eq!(listed(node)["writer"], Value::Null);
+    assert_eq!(sh(node, &machine, "cat /d/file; grep -c vdb /proc/mounts || true"), "image\n0");
+
+    // One slot is used more often than there are slots, and the machine sees each write of another node.
+    for round in 0..5 {
+        for (id, before) in [(&other, round * 2), (&machine, round * 2 + 1)] {
+            attach(id, &["a:/d"]);
+            assert_eq!(sh(node, id, "wc -l </d/file; echo more >>/d/file"), (2 + before).to_string());
+            node.json(&["volume", "detach", id, "/d/"]);
+        }
+    }
+
+    // The image of this machine has gaps before its slot and its overlay, which its child fills with another volume.
+    attach(&machine, &["a:/first:cow", "b:/second:cow"]);
+    sh(node, &machine, "echo first >/first/file; echo second >/second/file; sync");
+    node.json(&["volume", "detach", &machine, "/first"]);
+    let child = only_child(&node.json(&["branch", &machine, "--on", "node-0", "--volume", "a:/first:cow"]));
+    let read = "echo 3 >/proc/sys/vm/drop_caches; head -n 1 /first/file; cat /second/file";
+    assert_eq!(sh(node, &child, read), "image\nsecond");
+    node.json(&["volume", "detach", &child]);
+    assert!(mounts_of(node, &child).is_empty());
+    sh(node, &machine, "! dmesg | grep -E 'EXT4-fs error|I/O error'");
+}
+
+#[test]
+fn real_writer_is_copied_paused_and_rolled_back_with_its_volume() {
+    let cluster = Cluster::for_linux("copies", 2, 1);
+    let node = cluster.node(0);
+    provide(node, BASE);
+    node.json(&["volume", "create", "home", "--size", "16MiB"]);
+    let writer = only_child(&node.json(&["fork", BASE.name, "-v", "home:/h", "--on", "node-0", "--at-end", "pause"]));
+    let on_disk = |machine: &str| sh(node, machine, "sync; echo 3 >/proc/sys/vm/drop_caches; cat /h/flushed /h/cached");
+    let write = |text: &str| sh(node, &writer, &format!("echo {text} >/h/flushed; sync; echo {text} >/h/cached"));
+
+    // Each copy has the volume of its instant, and its writes are its own.
+    write("copied");
+    node.json(&["snapshot", &writer, "saved"]);
+    let branches = ["node-0", "node-1"].map(|on| only_child(&node.json(&["branch", &writer, "--on", on])));
+    write("later");
+    for copy in branches.into_iter().chain([only_child(&node.json(&["fork", "saved", "--on", "node-1"]))]) {
+        assert_eq!(mounts_of(node, &copy), ["home:/h:cow"]);
+        sh(node, &copy, "echo own >>/h/cached; sync /h/cached");
+        assert_eq!(on_disk(&copy), "copied\ncopied\nown");
+        sh(node, &copy, "! dmesg | grep -E 'EXT4-fs error|I/O error'");
+        node.json(&["kill", &copy]);
+    }
+    assert_eq!(on_disk(&writer), "later\nlater");
+
+    // The volume returns with its machine, also after that has detached it.
+    write("checkpoint");
+    node.json(&["checkpoint", &writer]);
+    for is_detached in [false, true] {
+        write("undone");
+        if is_detached {
+            node.json(&["volume", "detach", &writer]);
+        }
+        node.json(&["rollback", &writer]);
+        assert_eq!(mounts_of(node, &writer), ["home:/h:rw"]);
+        assert_eq!(on_disk(&writer), "checkpoint\ncheckpoint");
+    }
+
+    // The first pause is at the end of a lifetime.
+    write("resumed");
+    node.json(&["lifetime", &writer, "1ms"]);
+    in_time("the writer is paused", || listed(node)["writer"]["is_paused"] == true);
+    assert!(node.cli(&["volume", "ls"]).out.contains("(paused)"));
+    for arguments in [&["volume", "rm", "home"][..], &["fork", BASE.name, "-v", "home:/h"]] {
+        refused(node, arguments, &format!("paused machine {writer} holds it"));
+    }
+    in_time("the writer is resumed", || node.cli(&["resume", &writer, "--on", "node-1", "--lifetime", "1h"]).code == Some(0));
+    assert_eq!(on_disk(&writer), "resumed\nresumed");
+    write("killed");
+    sh(node, &writer, "! dmesg | grep -E 'EXT4-fs error|I/O error'");
+    node.json(&["pause", &writer]);
+    refused(node, &["volume", "detach", &writer], "NOT_READY");
+    node.json(&["kill", &writer]);
+
+    // A rollback does not undo the writes of another machine.
+    let next = mount(node, "home:/h", 0);
+    assert_eq!(on_disk(&next), "killed\nkilled");
+    refused(node, &["rollback", &writer], "VOLUME_IN_USE");
+    node.json(&["kill", &next]);
+    refused(node, &["rollback", &writer], "writes of another machine");
 }
 
 /// A server like a database: it refuses a directory that others can read, keeps its log open, and runs in a session of its own.
@@ -326,7 +452,6 @@ fn real_invalid_volumes_and_mounts_are_refused_with_their_cause() {
     ];
     mounts.into_iter().for_each(|(mount, cause)| refused(node, &["fork", "--guest", "probe", "--volume", mount], cause));
     refused(node, &["fork", "--guest", "probe", "--volume", "a:/a/:ro", "--volume", "a:/a:ro"], "hide another volume");
-    refused(node, &["fork", "--guest", "probe", "--volume", "a:/a", "--at-end", "pause"], "cannot be paused");
     node.json(&["volume", "create", "a"]);
     let file = Stored::of(node.path()).names().remove(0);
     refused(node, &["template", "rm", &file], "not found");
@@ -361,7 +486,6 @@ fn real_writer_keeps_its_volume_through_moves_and_restarts() {
         assert_eq!(sh(node, &reader, "cat /h/flushed"), round.to_string());
         node.json(&["kill", &reader]);
     }
-    refused(node, &["branch", &writer], "VOLUME_IN_USE");
 
     // The first stop moves it, and the second pauses it.
     node.json(&["volume", "create", "other", "--size", "64MiB"]);

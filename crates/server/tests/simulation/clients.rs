@@ -42,7 +42,7 @@ impl Process {
     pub(crate) async fn serve_request(self: Arc<Self>) -> Outcome {
         let live =
             self.world.machines.lock().values().filter(|of| !of.is_killed && (!of.may_be_lost || of.paused.is_some())).count();
-        let outcome = match self.world.below(44) {
+        let outcome = match self.world.below(46) {
             0..=7 if live > MACHINES_MAX => self.kill_any().await,
             0..=3 => self.fork(None).await,
             4 | 5 => self.branch().await,
@@ -64,6 +64,8 @@ impl Process {
             39 | 40 => self.set_lifetimes().await,
             41 | 42 if live > MACHINES_MAX => self.kill_any().await,
             41 | 42 => self.adopt().await,
+            43 => self.attach_any().await,
+            44 => self.detach_any().await,
             _ if self.world.volumes.lock().len() < 3 => self.create_volume().await.map(drop),
             _ => self.forget_job().await,
         };
@@ -190,6 +192,23 @@ impl Process {
 
         self.world.pause(1000).await;
         self.operate(parent, "adopt", json!({ "child": child })).await
+    }
+
+    async fn attach_any(&self) -> Outcome {
+        let id = self.any_own_machine()?;
+        let volume = self.any_volume().ok_or("there is no volume")?;
+        self.attach(id, &volume).await
+    }
+
+    pub(crate) async fn attach(&self, id: MachineId, volume: &Name) -> Outcome {
+        self.operate(id, "volumes/attach", json!({ "volumes": [{ "name": volume.as_str(), "path": "/data" }] })).await
+    }
+
+    async fn detach_any(&self) -> Outcome {
+        let mut own = self.engine.machines();
+        own.retain(|id| self.service.machines().known(*id).is_some_and(|machine| !machine.volumes.is_empty()));
+        let id = self.world.pick(own).ok_or("no machine has a volume")?;
+        self.operate(id, "volumes/detach", json!({})).await
     }
 
     /// Gives a lifetime to each known machine of this node that has none. It outlasts the run.

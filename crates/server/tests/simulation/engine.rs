@@ -19,6 +19,7 @@ use node::guest::template::{BuildSpec, Stage};
 use node::volumes::Volume;
 use parking_lot::Mutex;
 use store::{Origin, Store, StoreError, StoredImage, Wanted};
+use types::volume::{Mode, Mount};
 use types::{
     CpuProfile, Digest, DiskSize, EXTENT_LEN, ExtentIndex, FullName, HashPage, Head, ImageId, MachineId, Manifest, MemorySize,
     Name, Tenant,
@@ -132,6 +133,7 @@ impl SimulatedEngine {
             drive.write(0, &guest.memory.to_le_bytes().repeat(512)).unwrap();
             volume.base = volume.store.as_ref()?.commit(drive.disk()).ok()?;
             self.world.volumes.lock().insert(volume.mount.name.clone(), Some(guest.memory));
+            self.world.volume_contents.lock().entry(volume.mount.name.clone()).or_default().push((id, guest.memory));
             self.world.event("flush", self.host, format_args!("{} {}", volume.mount.name, guest.memory));
         }
         Some(())
@@ -154,7 +156,7 @@ impl SimulatedEngine {
 
     fn add_image(&self, stored: Arc<StoredImage>) -> ImageFacts {
         let id = ImageId::from_uuid(Uuid::now_v7());
-        let facts = facts(id, &stored);
+        let facts = facts(&self.world, id, &stored);
         self.images.lock().insert(id, stored);
         facts
     }
@@ -212,6 +214,10 @@ impl Machines for SimulatedEngine {
 
     fn freeze(&self, machine: MachineId) -> Result<(ImageFacts, Freeze), EngineError> {
         let image = new_image(&self.store, self.with_guest(machine, |guest| guest.memory)?, self.world.uuid())?;
+        if let Some(Volume { mount, store: Some(store), .. }) = self.with_guest(machine, |guest| guest.volume.clone())? {
+            let digest = store.keep().ok_or_else(|| error(ErrorKind::Store, machine))?;
+            self.world.frozen_mounts.lock().insert(image.digest(), Mount { mode: Mode::CopyOnWrite, digest, ..mount });
+        }
         Ok((self.add_image(image), Freeze::default()))
     }
 
@@ -267,7 +273,32 @@ impl Machines for SimulatedEngine {
         {
             self.world.violate(format!("volume {name} has {content} on host {}, but {flushed} was flushed to it", self.host));
         }
+        self.world.volume_contents.lock().entry(name.clone()).or_default().push((machine, content));
         self.with_guest(machine, |guest| guest.volume = Some(volume.clone())).map(|()| 0)
+    }
+
+    fn detach_volume(&self, machine: MachineId, _path: &str) -> Result<(), EngineError> {
+        self.with_guest(machine, |guest| guest.volume = None)
+    }
+
+    fn promote_volume(&self, machine: MachineId, volume: &Volume) -> Result<(), EngineError> {
+        self.with_guest(machine, |_| ())?;
+        let name = &volume.mount.name;
+        let content = number_in(&*volume.base)?;
+        let store = volume.store.as_ref().expect("the volume is persistent");
+        let committed = store.commit(&Disk::new(disk_size(), Arc::clone(&volume.base)));
+        let base = committed.map_err(|cause| error(ErrorKind::Store, cause))?;
+
+        // After the loss of a host, the volume may lack some flushes anyway.
+        let is_intact = self.world.volumes.lock().insert(name.clone(), Some(content)).flatten().is_some();
+        let contents = self.world.volume_contents.lock().get(name).cloned().unwrap_or_default();
+        let mut undone = contents.iter().rev().take_while(|(_, number)| *number != content);
+        if is_intact && let Some((other, _)) = undone.find(|(writer, _)| *writer != machine) {
+            self.world.violate(format!("the rollback of {machine} has undone what {other} wrote to volume {name}"));
+        }
+
+        self.world.event("revert", self.host, format_args!("{name} {content}"));
+        self.attach_volume(machine, &Volume { base, ..volume.clone() }).map(drop)
     }
 
     fn console(&self, machine: MachineId) -> Result<(Vec<u8>, u64), EngineError> {
@@ -291,7 +322,12 @@ impl Images for SimulatedEngine {
     }
 
     fn open(&self, spec: &OpenSpec) -> Result<ImageFacts, EngineError> {
-        let known = self.images.lock().iter().find(|(_, image)| image.digest() == spec.image).map(|(id, of)| facts(*id, of));
+        let known = self
+            .images
+            .lock()
+            .iter()
+            .find(|(_, image)| image.digest() == spec.image)
+            .map(|(id, of)| facts(&self.world, *id, of));
         known.map_or_else(|| Ok(self.add_image(self.fetch(spec)?)), Ok)
     }
 
@@ -300,12 +336,16 @@ impl Images for SimulatedEngine {
     }
 
     fn residency(&self, image: ImageId) -> Result<Residency, EngineError> {
-        let bytes = facts(image, &*self.stored(image)?).stored_bytes;
+        let bytes = facts(&self.world, image, &*self.stored(image)?).stored_bytes;
         Ok(Residency { is_settled: true, data_bytes: bytes, resident_bytes: bytes, ..Residency::default() })
     }
 
     fn image(&self, image: ImageId) -> Result<ImageFacts, EngineError> {
-        self.images.lock().get(&image).map(|stored| facts(image, stored)).ok_or_else(|| error(ErrorKind::UnknownImage, image))
+        self.images
+            .lock()
+            .get(&image)
+            .map(|stored| facts(&self.world, image, stored))
+            .ok_or_else(|| error(ErrorKind::UnknownImage, image))
     }
 
     fn resident_bytes(&self, _images: &[ImageId]) -> u64 {
@@ -325,7 +365,7 @@ impl NamedImages for SimulatedEngine {
     fn save(&self, image: ImageId, name: &FullName, _progress: &mut dyn FnMut(u64, u64)) -> Result<ImageFacts, EngineError> {
         let stored = self.stored(image)?;
         stored.save_as(name)?;
-        Ok(facts(image, &stored))
+        Ok(facts(&self.world, image, &stored))
     }
 
     fn load(&self, stored: &StoredImage, _name: &FullName) -> Result<ImageFacts, EngineError> {
@@ -405,7 +445,7 @@ fn cpu() -> CpuProfile {
     CpuProfile { vendor: "GenuineIntel".into(), family: 6, model: 26, cpuid: Digest::of(b""), tsc_khz: 1_000_000 }
 }
 
-fn facts(id: ImageId, stored: &StoredImage) -> ImageFacts {
+fn facts(world: &World, id: ImageId, stored: &StoredImage) -> ImageFacts {
     let devices = Devices::Linux { disk: Some(disk_size()), network: false, balloon: false, volumes: true };
     let bytes = types::EXTENT_SIZE;
     ImageFacts {
@@ -419,7 +459,7 @@ fn facts(id: ImageId, stored: &StoredImage) -> ImageFacts {
         ram_bytes: bytes,
         verifiable: false,
         cpu: cpu(),
-        volumes: Vec::new(),
+        volumes: Vec::from_iter(world.frozen_mounts.lock().get(&stored.digest()).cloned()),
     }
 }
 

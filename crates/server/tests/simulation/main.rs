@@ -71,7 +71,7 @@ fn nothing_is_lost_duplicated_or_leaked_and_copies_converge() {
     println!("held: {seeds} simulated clusters lost, duplicated and leaked nothing: {counts:?}");
     // A few seeds may lack any one of the rarer events.
     let rare = if seeds >= 30 {
-        "adopt lifetime rollback snapshot mount flush job crash partition repair drain stop move-writer Surplus"
+        "adopt lifetime rollback snapshot mount volumes/attach flush job crash partition repair drain stop move-writer Surplus"
     } else {
         ""
     };
@@ -198,6 +198,11 @@ mod scripted {
     #[test]
     fn a_stop_keeps_its_machine_whenever_the_quorum_fails() {
         assert_passes(Script::Stops);
+    }
+
+    #[test]
+    fn volume_follows_its_writer_and_keeps_the_writes_of_others() {
+        assert_passes(Script::Volumes);
     }
 }
 

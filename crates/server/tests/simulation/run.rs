@@ -373,7 +373,7 @@ async fn resume_all(process: Arc<Process>) -> Outcome {
         if world.lost_copies.lock().contains(&file) && world.hosts_with(&file).is_empty() {
             process.kill(*id).await?;
         } else if let Err(error) = process.resume(*id).await {
-            // The lock of a paused writer ends with a destroyed host.
+            // The last writes of a paused writer may be lost with a destroyed host.
             if !error.contains("volume") || world.hosts.lock().iter().all(|host| !host.is_destroyed) {
                 return Err(error);
             }

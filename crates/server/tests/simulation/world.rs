@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use store::Store;
 use store::fault::Operation;
 use types::guards::disable_guard;
+use types::volume::Mount;
 use types::{Digest, FullName, Guard, MachineId, Name, NodeId};
 use uuid::Uuid;
 
@@ -101,6 +102,10 @@ pub(crate) struct World {
     pub(crate) machines: Mutex<BTreeMap<MachineId, KnownMachine>>,
     /// The last number that was flushed to each volume. `None` if a destroyed host may have taken it.
     pub(crate) volumes: Mutex<BTreeMap<Name, Option<u64>>>,
+    /// The numbers that machines have found in each volume or flushed to it, oldest first.
+    pub(crate) volume_contents: Mutex<BTreeMap<Name, Vec<(MachineId, u64)>>>,
+    /// The mount in each image that was frozen from a writer.
+    pub(crate) frozen_mounts: Mutex<BTreeMap<Digest, Mount>>,
     /// The jobs that were accepted, and whose removal nobody has asked for.
     pub(crate) jobs: Mutex<BTreeSet<JobId>>,
     /// The files of the objects that were acknowledged, and whose removal nobody has asked for.
@@ -172,6 +177,8 @@ impl World {
             agents: Agents::default(),
             machines: Mutex::default(),
             volumes: Mutex::default(),
+            volume_contents: Mutex::default(),
+            frozen_mounts: Mutex::default(),
             jobs: Mutex::default(),
             acknowledged: Mutex::default(),
             lost_copies: Mutex::default(),

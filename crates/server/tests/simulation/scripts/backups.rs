@@ -7,7 +7,7 @@ use api::wire::{BackupAnswer, RestoreAnswer};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::{SETTLE, fork, write, writing_to};
+use super::{SETTLE, expect_refusal, fork, write, writing_to};
 use crate::clients::{Outcome, admin, text};
 use crate::process::Process;
 
@@ -28,6 +28,7 @@ pub(super) async fn back_up_and_restore(process: Arc<Process>) -> Outcome {
     write(world, writer).await?;
     write(world, named).await?;
     process.operate(named, "pause", json!({})).await?;
+    process.operate(writer, "pause", json!({})).await?;
     sleep(SETTLE).await;
     back_up(&process, &location).await?;
 
@@ -46,7 +47,8 @@ pub(super) async fn back_up_and_restore(process: Arc<Process>) -> Outcome {
     }
     process.kill(namesake).await?;
 
-    for name in ["work", volume.as_str()] {
+    let writer_id = writer.to_string();
+    for name in ["work", volume.as_str(), writer_id.as_str()] {
         let answer = restore(&process, &location, name).await?;
         if answer.restored.is_empty() || !answer.failed.is_empty() {
             return Err(format!("{name} was not restored: {answer:?}"));
@@ -57,6 +59,10 @@ pub(super) async fn back_up_and_restore(process: Arc<Process>) -> Outcome {
     // The engine compares the machine's memory and the volume's content with the last writes.
     process.post::<Value>("/v1/machines/work/resume", json!({})).await?;
     write(world, named).await?;
+    expect_refusal(fork(&process, process.host, writing_to(&volume)).await, "paused machine")?;
+    process.operate(writer, "resume", json!({})).await?;
+    write(world, writer).await?;
+    process.kill(writer).await?;
     fork(&process, world.below(world.host_count()), writing_to(&volume)).await.map(drop)
 }
 

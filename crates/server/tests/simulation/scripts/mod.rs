@@ -8,6 +8,7 @@ mod keys;
 mod machines;
 mod recovery;
 mod stops;
+mod volumes;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,6 +45,7 @@ pub(crate) enum Script {
     GivingUp,
     Evacuation,
     Keys,
+    Volumes,
 }
 
 pub(crate) async fn run(world: Arc<World>, script: Script) -> Outcome {
@@ -71,6 +73,7 @@ pub(crate) async fn run(world: Arc<World>, script: Script) -> Outcome {
             Script::GivingUp => world.process(host).run(capacity::give_up).await,
             Script::Evacuation => world.process(0).run(capacity::evacuate).await,
             Script::Keys => world.process(0).run(keys::change_records).await,
+            Script::Volumes => world.process(host).run(volumes::follow_their_writer).await,
             Script::Backup => world.process(0).run(backups::back_up_and_restore).await,
             Script::Stops => stops::lose_the_quorum(&world, host).await,
             Script::Recovery => recovery::lose_the_majority(&world).await,
