@@ -49,13 +49,30 @@ pub struct Config {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Empty {}
 
-/// An image's health check. Its intervals are not kept, since a template waits for the first success.
+/// An image's health check. Times are in nanoseconds, and only containers use them: a template waits for the first success.
+///
+/// Absent settings are not serialized, since the settings of an image are part of cache keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct HealthCheck {
     /// `NONE`, `CMD` with a program and its arguments, or `CMD-SHELL` with a command.
     #[serde(deserialize_with = "or_default")]
     pub test: Vec<String>,
+    /// Time between two checks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub interval: Option<i64>,
+    /// Time after which a check counts as failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub timeout: Option<i64>,
+    /// Time after the start in which failures do not count.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub start_period: Option<i64>,
+    /// Time between two checks in that period.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub start_interval: Option<i64>,
+    /// Number of failures in a row after which a container is unhealthy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retries: Option<i64>,
 }
 
 impl Config {

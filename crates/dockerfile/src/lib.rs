@@ -16,6 +16,7 @@ mod filter;
 mod flags;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
+mod health;
 mod ignore;
 mod lines;
 mod mode;

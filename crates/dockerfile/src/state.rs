@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use crate::action::{Action, CopyFiles, Filter, Run, SCRIPT_PATH, Source};
-use crate::config::{Config, Empty, HealthCheck};
+use crate::config::{Config, Empty};
 use crate::expand::{Expander, raw_words};
 use crate::flags::check_not_git;
 use crate::mode::Mode;
 use crate::paths::absolute;
 use crate::plan::{Plan, check_size, declaration, is_proxy, is_url};
 use crate::syntax::{Command, Instruction, Kind};
-use crate::{Error, mount};
+use crate::{Error, health, mount};
 
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -51,7 +51,7 @@ impl State {
                 self.config.working_dir = absolute(&self.config.working_dir, &path);
                 Some(Action::Directory { path: self.config.working_dir.clone(), owner: self.config.user() })
             }),
-            other => self.set(plan, stage, other, expander).map(|()| None),
+            _ => self.set(plan, stage, instruction, expander).map(|()| None),
         };
         evaluated.map_err(Error::at(instruction.line))
     }
@@ -62,9 +62,9 @@ impl State {
         self.arguments.get(name).cloned().or_else(|| of_image.map(|(_, value)| value.to_owned()))
     }
 
-    fn set(&mut self, plan: &Plan, stage: usize, kind: &Kind, expander: Expander<'_>) -> Result<(), String> {
+    fn set(&mut self, plan: &Plan, stage: usize, instruction: &Instruction, expander: Expander<'_>) -> Result<(), String> {
         let config = &mut self.config;
-        match kind {
+        match &instruction.kind {
             Kind::Arg(text) => {
                 for word in raw_words(text, expander.escape) {
                     let expander = Expander { lookup: &|name| self.variable(name), ..expander };
@@ -87,14 +87,7 @@ impl State {
                     config.cmd.clear();
                 }
             }
-            Kind::HealthCheck(command) => {
-                let test = match command {
-                    None => vec!["NONE".to_owned()],
-                    Some(Command::Shell(text)) => vec!["CMD-SHELL".to_owned(), text.clone()],
-                    Some(Command::Exec(arguments)) => [&["CMD".to_owned()], &arguments[..]].concat(),
-                };
-                config.healthcheck = Some(HealthCheck { test });
-            }
+            Kind::HealthCheck(command) => config.healthcheck = Some(health::evaluate(instruction, command.as_ref())?),
             Kind::Expose(ports) => {
                 for port in words(ports, expander)?.join(" ").split_whitespace() {
                     let port = if port.contains('/') { port.to_lowercase() } else { format!("{port}/tcp") };

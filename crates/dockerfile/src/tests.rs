@@ -30,6 +30,30 @@ fn run(instruction: &str) -> Run {
 }
 
 #[test]
+fn health_check_keeps_its_options() {
+    let check = |options: &str| {
+        evaluate(&format!("FROM a\nHEALTHCHECK {options} CMD true")).map(|(config, _)| config.healthcheck.unwrap())
+    };
+    let plain = HealthCheck { test: vec!["CMD-SHELL".into(), "true".into()], ..HealthCheck::default() };
+    assert_eq!(check("--interval=0 --timeout=0s --retries=0").unwrap(), plain);
+
+    let expected = HealthCheck {
+        interval: Some(100_000_000),
+        timeout: Some(90_000_000_000),
+        start_period: Some(5_400_000_000_000),
+        start_interval: Some(500_000_000),
+        retries: Some(2),
+        ..plain
+    };
+    let all = "--interval=100ms --timeout=1m30s --start-period=1.5h --start-interval=.5s --retries=2";
+    assert_eq!(check(all).unwrap(), expected);
+
+    for invalid in ["--interval=5", "--interval=s", "--timeout=1us", "--timeout=-1s", "--timeout=9999999h", "--retries=-1"] {
+        assert!(check(invalid).is_err_and(|error| error.message.contains(invalid)), "{invalid}");
+    }
+}
+
+#[test]
 fn variables_expand_as_in_docker() {
     for (written, value) in [
         ("$A-${A}x", "1.2.3-1.2.3x"),
