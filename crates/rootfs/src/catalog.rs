@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ring::digest::{Context, SHA256};
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use types::secret::without_values;
 
@@ -44,6 +44,16 @@ pub(super) struct Candidate {
     pub(super) platform: Platform,
     pub(super) settings: Settings,
     pub(super) layers: Layers,
+    pub(super) provenance: Provenance,
+}
+
+/// The fields of an image's config that say how it was made. They are passed on unchecked.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Provenance {
+    created: Value,
+    author: Value,
+    history: Value,
 }
 
 pub(super) enum Layers {
@@ -57,7 +67,7 @@ pub(super) enum Layers {
 
 #[derive(Clone, Deserialize)]
 pub(super) struct Descriptor {
-    digest: String,
+    pub(super) digest: String,
     /// Size in bytes, needed only for downloads.
     #[serde(default)]
     size: Value,
@@ -95,6 +105,8 @@ pub(super) struct Saved {
 struct Config {
     #[serde(flatten)]
     platform: Platform,
+    #[serde(flatten)]
+    provenance: Provenance,
     #[serde(default)]
     config: Option<Settings>,
     #[serde(default)]
@@ -119,7 +131,7 @@ impl Catalog {
                 Some(digest) => read_verified(layout, &digest)?,
                 None => layout.text(&entry.config)?,
             };
-            let Config { platform, config, rootfs } = json(layout, &entry.config, &text)?;
+            let Config { platform, provenance, config, rootfs } = json(layout, &entry.config, &text)?;
             let (paths, diff_ids) = (entry.layers.unwrap_or_default(), rootfs.unwrap_or_default().diff_ids.unwrap_or_default());
             catalog.add(Candidate {
                 names: entry.names.unwrap_or_default(),
@@ -127,6 +139,7 @@ impl Catalog {
                 platform,
                 settings: config.unwrap_or_default(),
                 layers: Layers::Saved { paths, diff_ids },
+                provenance,
             });
         }
         Ok(catalog)
@@ -161,7 +174,15 @@ impl Catalog {
             let names = if names.is_empty() { entry.names() } else { names.clone() };
             if let Some(platform) = entry.platform.clone().filter(|platform| !platform.is_runnable()) {
                 let id = entry.digest.rsplit(':').next().unwrap_or_default().to_owned();
-                self.add(Candidate { names, id, platform, settings: Settings::default(), layers: Layers::Indexed(Vec::new()) });
+                let layers = Layers::Indexed(Vec::new());
+                self.add(Candidate {
+                    names,
+                    id,
+                    platform,
+                    settings: Settings::default(),
+                    layers,
+                    provenance: Provenance::default(),
+                });
                 continue;
             }
             match self.read_entry(layout, entry)? {
@@ -215,6 +236,7 @@ impl Catalog {
             platform,
             settings: parsed.config.unwrap_or_default(),
             layers: Layers::Indexed(layers),
+            provenance: parsed.provenance,
         });
         Ok(())
     }

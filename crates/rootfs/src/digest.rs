@@ -46,6 +46,14 @@ impl Digest {
     }
 }
 
+/// Returns the SHA-256 hash of a stream in hex digits.
+///
+/// # Errors
+/// If the stream cannot be read.
+pub fn sha256(bytes: impl Read) -> io::Result<String> {
+    digits(&SHA256, bytes)
+}
+
 fn digits(algorithm: &'static Algorithm, mut bytes: impl Read) -> io::Result<String> {
     let (mut context, mut buffer) = (Context::new(algorithm), vec![0; 1 << 16]);
     loop {

@@ -17,13 +17,15 @@ use api::ErrorCode;
 use api::wire::{ErrorBody, RegistryCredentials};
 use hyper_util::client::proxy::matcher::Matcher;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::digest::Digest;
 use crate::layout::{Layout, spool};
 use crate::registry::{self, LayerCache, MirrorFiles, Pull, PullConfig, Timeouts};
-use crate::tree::{Content, Kind, Tree};
-use crate::{Contents, CredentialSource, RootfsError, file_error, jail, of_image, paths, try_sources, write_contents};
+use crate::tree::{Content, Tree};
+use crate::{
+    Contents, CredentialSource, RootfsError, file_error, jail, of_image, of_packed, paths, try_sources, write_contents,
+};
 
 /// Name of the hidden subcommand that calls [`main`].
 pub const SUBCOMMAND: &str = "image-helper";
@@ -56,8 +58,11 @@ pub struct Request {
 #[derive(Debug, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Job {
-    /// An ext4 file system of `disk_bytes` with the `docker://` image. Nothing, if its manifest has the digest `known`.
-    Pull { image: String, credentials: Option<RegistryCredentials>, disk_bytes: u64, known: Option<String> },
+    /// An ext4 file system of `disk_bytes` with the `docker://` image. Nothing, if its manifest has the digest `known`. If
+    /// `is_described`, [`Event::Described`] is sent in either case.
+    Pull { image: String, credentials: Option<RegistryCredentials>, disk_bytes: u64, known: Option<String>, is_described: bool },
+    /// An ext4 file system of `disk_bytes` with the files of the input. If that is an archive of images, `image` may name one.
+    Archive { image: Option<String>, disk_bytes: u64 },
     /// An empty ext4 file system.
     Empty { disk_bytes: u64 },
     /// A volume with the files of the input, which is a tar archive or empty.
@@ -73,6 +78,8 @@ pub enum Job {
 pub enum Event {
     /// The state of a download.
     Progress(String),
+    /// The image that is being pulled: its `id`, the `digest` of its manifest, and `created`, `author` and `history`.
+    Described(Value),
     /// The job has failed.
     Failed(ErrorBody),
 }
@@ -115,7 +122,7 @@ fn run() -> Result<(), RootfsError> {
         has_fallback: false,
     };
     match job {
-        Job::Pull { image, credentials, disk_bytes, known } => {
+        Job::Pull { image, credentials, disk_bytes, known, is_described } => {
             let image = registry::Reference::from_url(&image)?;
             let sources = MirrorFiles::of_host().sources(&image)?;
             jail::enter(uid)?;
@@ -126,12 +133,23 @@ fn run() -> Result<(), RootfsError> {
                 let config = PullConfig { credentials, allows_private, has_fallback, ..config(source.registry()) };
                 let pull = Pull::begin(source, config, Box::new(|text| report(&Event::Progress(text))))?;
                 let digest = pull.digest().to_owned();
+                let layout = Layout::Registry(Box::new(pull));
+                if is_described {
+                    let mut description = crate::image::describe(&layout)?;
+                    description["digest"] = json!(digest);
+                    report(&Event::Described(description));
+                }
+
                 if known.as_ref() == Some(&digest) {
                     return Ok(());
                 }
-                let layout = Layout::Registry(Box::new(pull));
                 write_image(of_image(&layout, None)?, &digest, layout.path(), &output, disk_bytes)
             })
+        }
+        Job::Archive { image, disk_bytes } => {
+            jail::enter(uid)?;
+            let path = Path::new("archive");
+            write_image(of_packed(path, spool(path, input)?, image.as_deref())?, "", path, &output, disk_bytes)
         }
         Job::Empty { disk_bytes } => {
             jail::enter(uid)?;
@@ -157,7 +175,7 @@ fn run() -> Result<(), RootfsError> {
 fn write_image(mut contents: Contents, digest: &str, path: &Path, to: &File, disk_bytes: u64) -> Result<(), RootfsError> {
     let config = contents.settings.as_ref().map_or_else(|| json!({}), |settings| json!(settings));
     let record = json!({ "format": IMAGE_FORMAT, "digest": digest, "config": config }).to_string();
-    let added = contents.tree.add(IMAGE_FILE, 0o644, Kind::File(Content::Bytes(record.into_bytes())));
+    let added = contents.tree.replace(IMAGE_FILE, 0o644, Content::Bytes(record.into_bytes()));
     added.map_err(|source| file_error(path, IMAGE_FILE, source))?;
     write_contents(contents, to.try_clone().map_err(RootfsError::temporary)?, path, Some(disk_bytes))
 }

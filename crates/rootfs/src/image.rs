@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use serde_json::{Value, json};
+
 use super::catalog::{Candidate, Catalog, Descriptor, Layers, Saved};
 use super::choice::choose;
 use super::digest::Digest;
@@ -9,6 +11,9 @@ use super::error::RootfsError;
 use super::layout::Layout;
 use super::packed::Packed;
 use super::settings::Settings;
+
+/// Maximum size of the part of a description that comes from the image, in bytes.
+const PROVENANCE_BYTES_MAX: usize = 256 << 10;
 
 pub(super) struct Image {
     pub(super) layers: Vec<Layer>,
@@ -37,6 +42,22 @@ pub(super) fn open(layout: &Layout, name: Option<&str>) -> Result<Image, RootfsE
         Layers::Indexed(layers) => indexed_layers(layout, &layers)?,
     };
     Ok(Image { layers, settings })
+}
+
+/// Describes the image that guests can run, without reading its layers: `created`, `author` and `history` from its config, and
+/// an `id`. That is a hash of the config and of the digests with which the layers are verified, so it stands for their content.
+pub(super) fn describe(layout: &Layout) -> Result<Value, RootfsError> {
+    let Candidate { mut id, layers, provenance, .. } = find(layout, None)?;
+    if let Layers::Indexed(descriptors) = &layers {
+        id.extend(descriptors.iter().map(|layer| layer.digest.as_str()));
+    }
+
+    let mut description = json!(provenance);
+    if description.to_string().len() > PROVENANCE_BYTES_MAX {
+        description = json!({});
+    }
+    description["id"] = json!(super::digest::sha256(id.as_bytes()).map_err(RootfsError::temporary)?);
+    Ok(description)
 }
 
 fn find(layout: &Layout, name: Option<&str>) -> Result<Candidate, RootfsError> {

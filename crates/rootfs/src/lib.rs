@@ -56,6 +56,7 @@ use std::rc::Rc;
 
 use api::wire::GuestProgram;
 use archive::{Archive, ArchiveError};
+pub use digest::sha256;
 pub use error::RootfsError;
 use hyper_util::client::proxy::matcher::Matcher;
 use layout::Layout;
@@ -196,7 +197,13 @@ fn of_archive(path: &Path, name: Option<&str>) -> Result<Contents, RootfsError> 
     let at = |source| RootfsError::Io { path: path.to_owned(), source };
     let file = File::open(path).map_err(at)?;
     // The archive is read more than once, so a pipe is first copied to a temporary file.
-    let mut packed = if path.is_file() { Packed::whole(file).map_err(at)? } else { layout::spool(path, file)? };
+    let packed = if path.is_file() { Packed::whole(file).map_err(at)? } else { layout::spool(path, file)? };
+    of_packed(path, packed, name)
+}
+
+/// Reads an archive of files, or of container images. `path` is used in messages.
+fn of_packed(path: &Path, mut packed: Packed, name: Option<&str>) -> Result<Contents, RootfsError> {
+    let at = |source| RootfsError::Io { path: path.to_owned(), source };
     let mut tree = Tree::new();
     read(path, &packed, false, |entry| tree.put(entry)).map_err(|error| match error {
         RootfsError::Archive { source: ArchiveError::Malformed { at: 0, .. }, .. } => {

@@ -224,6 +224,14 @@ impl Tree {
         self.insert(parent, name.into(), FileMeta { permissions, ..FileMeta::default() }, kind).map(drop)
     }
 
+    /// Adds a file owned by root, in place of anything at its path.
+    pub(super) fn replace(&mut self, path: &str, permissions: u16, content: Content) -> Result<(), TreeError> {
+        let (parent, name) = split(path.as_bytes());
+        let parent = self.directory(parent)?;
+        let meta = FileMeta { permissions, ..FileMeta::default() };
+        self.insert(parent, name.ok_or(TreeError::Name)?.into(), meta, Kind::File(content)).map(drop)
+    }
+
     /// Adds a directory entry for an existing node, as a hard link does.
     pub(super) fn name(&mut self, parent: NodeId, name: Box<[u8]>, id: NodeId) -> Result<(), TreeError> {
         if name.len() > NAME_MAX || name.contains(&0) {
