@@ -34,7 +34,7 @@ fn routes_require_their_levels() {
         (&delete, "/v1/machines/{id}", [false, true, true, true]),
         (&get, "/v1/machines/{id}", [true; 4]),
         (&post, "/v1/templates", [false, false, true, true]),
-        (&delete, "/v1/templates/{name}", [false, false, true, true]),
+        (&delete, "/v1/templates/{name}", [false, true, true, true]),
         (&delete, "/v1/images/{id}", [false, true, true, true]),
         (&post, "/v1/images/{id}/save", [false, false, true, true]),
         (&get, "/v1/templates/{name}/archive", [false, false, true, true]),

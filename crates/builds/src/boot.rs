@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use agent::build::{BUILD_MODE, ENVIRONMENT_FILE, IMAGE_FILE, MULTILINE_FILE};
+use agent::build::{BUILD_MODE, CONTAINER_MODE, ENVIRONMENT_FILE, IMAGE_FILE, MULTILINE_FILE};
 use agent::protocol::{Exec, GateRules, ImageDefaults};
 use api::ErrorCode;
 use api::wire::{BuildEvent, BuildStart, ModelChoice};
@@ -51,6 +51,8 @@ pub(crate) struct Boot {
     vcpus: u8,
     disk_bytes: Option<u64>,
     is_for_steps: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_for_containers: bool,
     warm: WarmUp,
     network: bool,
     rules: GateRules,
@@ -79,11 +81,22 @@ impl Boot {
             vcpus,
             disk_bytes: None,
             is_for_steps: true,
+            is_for_containers: false,
             warm,
             network: false,
             rules: ALLOW_ALL,
             is_health_optional: false,
             deadline: STAGE_TIMEOUT,
+        }
+    }
+
+    fn kernel_arguments(&self) -> String {
+        if self.is_for_steps {
+            format!("{BUILD_MODE}=1")
+        } else if self.is_for_containers {
+            format!("{CONTAINER_MODE}=1")
+        } else {
+            String::new()
         }
     }
 }
@@ -142,7 +155,7 @@ impl Build<'_> {
             cpu_model: self.options.cpu_model,
             disk: boot.disk_bytes.map(DiskSize::from_bytes).transpose().map_err(NodeError::Disk)?,
             network: boot.network,
-            kernel_arguments: if boot.is_for_steps { format!("{BUILD_MODE}=1") } else { String::new() },
+            kernel_arguments: boot.kernel_arguments(),
             warm: boot.warm,
             rules: boot.rules,
             deadline: boot.deadline,
@@ -230,6 +243,7 @@ impl Build<'_> {
         let timeout = if is_health_optional { OPTIONAL_HEALTH_TIMEOUT } else { STAGE_TIMEOUT };
         let boot = Boot {
             is_for_steps: false,
+            is_for_containers: self.options.is_for_containers,
             is_health_optional,
             warm,
             network: start.network,
@@ -240,7 +254,8 @@ impl Build<'_> {
         self.reboot(&format!("start with {}", size_text(memory_bytes, vcpus)), layer, boot, is_changed.then_some(config)).await
     }
 
-    /// Returns a template with the build's sizes: the template itself if it has them, or else its disk, booted again.
+    /// Returns a template with the build's sizes: the template itself if it has them, or else its disk, booted again. For
+    /// containers it is booted again in any case, and without its programs.
     pub(crate) async fn resize(
         &self,
         template: Layer,
@@ -250,13 +265,22 @@ impl Build<'_> {
         let facts = self.facts(&template).await?;
         let (memory_bytes, vcpus) = (memory_bytes.unwrap_or(facts.memory_bytes), vcpus.unwrap_or(facts.vcpus));
         let disk_bytes = self.options.disk_bytes.filter(|bytes| *bytes != facts.disk_bytes);
-        if (memory_bytes, vcpus) == (facts.memory_bytes, facts.vcpus) && disk_bytes.is_none() {
+        let is_for_containers = self.options.is_for_containers;
+        if (memory_bytes, vcpus) == (facts.memory_bytes, facts.vcpus) && disk_bytes.is_none() && !is_for_containers {
             return Ok(template);
         }
         if disk_bytes.is_some_and(|bytes| bytes < facts.disk_bytes) {
             let message = format!("the disk of {} has {} MiB, and cannot shrink", template.name, facts.disk_bytes >> 20);
             return Err(BuildError::Invalid { message, remedy: "omit the disk size: unused space costs nothing".to_owned() });
         }
+
+        let step = format!("start {} with {}", template.name, size_text(memory_bytes, vcpus));
+        let mut boot = Boot { disk_bytes, is_for_steps: false, is_for_containers, ..Boot::for_steps(memory_bytes, vcpus) };
+        if is_for_containers {
+            boot.warm.of_image = Some(facts.start.as_ref().and_then(|start| start.warm.of_image.clone()).unwrap_or_default());
+            return self.reboot(&step, &template, boot, None).await;
+        }
+
         let Start { mut warm, network } = facts.start.clone().unwrap_or_else(|| {
             self.warn(format!("{} has no record of its programs, so nothing runs in it; build it again", template.name));
             Start::default()
@@ -265,8 +289,7 @@ impl Build<'_> {
         if facts.has_warm_script && !server.starts_with(WARM_SCRIPT) {
             warm.command = Some(format!("{WARM_SCRIPT} || exit\n{server}"));
         }
-        let boot = Boot { disk_bytes, is_for_steps: false, warm, network, ..Boot::for_steps(memory_bytes, vcpus) };
-        self.reboot(&format!("start {} with {}", template.name, size_text(memory_bytes, vcpus)), &template, boot, None).await
+        self.reboot(&step, &template, Boot { warm, network, ..boot }, None).await
     }
 }
 

@@ -68,19 +68,20 @@ impl Builds {
 impl Build<'_> {
     /// Runs a job, and returns the file with its result. Dropping the future kills the helper.
     pub(crate) async fn run_helper(&self, job: Job, input: Option<File>) -> Result<File, BuildError> {
-        let output = self.builds.build_file()?;
-        match input {
-            Some(file) => self.run_helper_on(job, &mut tokio::fs::File::from_std(file), output).await,
-            None => self.run_helper_on(job, &mut tokio::io::empty(), output).await,
-        }
+        self.run_helper_on(job, &mut *reader(input), self.builds.build_file()?).await
     }
 
     /// Runs a job whose result is a disk of `disk_bytes`. The import should be kept until the disk has been booted.
-    pub(crate) async fn write_disk(&self, job: Job, disk_bytes: u64) -> Result<(File, EarlyImport), BuildError> {
+    pub(crate) async fn write_disk(
+        &self,
+        job: Job,
+        input: Option<File>,
+        disk_bytes: u64,
+    ) -> Result<(File, EarlyImport), BuildError> {
         let store = self.builds.local.store();
         let (output, hold) = (self.builds.build_file()?, store.hold(&self.tenant).map_err(NodeError::from)?);
         let import = EarlyImport::start(&output, disk_bytes, hold)?;
-        let disk = self.run_helper_on(job, &mut tokio::io::empty(), output).await?;
+        let disk = self.run_helper_on(job, &mut *reader(input), output).await?;
         import.stop();
         Ok((disk, import))
     }
@@ -113,6 +114,7 @@ impl Build<'_> {
             while let Ok(Some(line)) = lines.next_line().await {
                 match serde_json::from_str(&line) {
                     Ok(Event::Progress(text)) => (self.log)(BuildEvent::Progress(format!("downloaded {text}"))),
+                    Ok(Event::Described(description)) => *self.description.lock() = Some(description),
                     Ok(Event::Failed(body)) => failure = Some(body),
                     Err(_) => self.warn(line.trim_start_matches("warning: ").to_owned()),
                 }
@@ -128,6 +130,13 @@ impl Build<'_> {
             (None, status) if status.success() => Ok(written.and_then(|()| output.rewind()).map(|()| output)?),
             (None, status) => Err(BuildError::Helper(status.to_string())),
         }
+    }
+}
+
+fn reader(input: Option<File>) -> Box<dyn AsyncRead + Send + Unpin> {
+    match input {
+        Some(file) => Box::new(tokio::fs::File::from_std(file)),
+        None => Box::new(tokio::io::empty()),
     }
 }
 

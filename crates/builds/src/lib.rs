@@ -12,7 +12,7 @@
 //! | `request` | checks a request, and chooses the steps for its source |
 //! | `stages`, `copy`, `run` | the steps of a Dockerfile |
 //! | `recipe`, `sdk`, `runner` | the steps of a [`Frontend`], such as E2B's SDKs |
-//! | `images`, `helper`, `early_import` | the first entry of a build, made from a registry image by a jailed process |
+//! | `images`, `helper`, `early_import` | the first entry of a build, made from an image by a jailed process |
 //! | `boot` | entries that are made by booting a disk: the final template, and other sizes |
 //! | `cache`, `prune` | finding, locking, naming and removing entries |
 //! | `machine` | the forks in which steps run |
@@ -47,7 +47,7 @@ use std::time::{Duration, Instant};
 
 use api::Caller;
 use api::wire::{BuildEvent, Built, ModelChoice, RegistryCredentials};
-use dockerfile::{Config, Context};
+use dockerfile::Config;
 use futures_util::future::BoxFuture;
 use machines::fork::Forks;
 use machines::inventory::Machines;
@@ -55,6 +55,7 @@ use machines::locator::Locator;
 use membership::LocalNode;
 use membership::background::supervise;
 use node::NodeError;
+use parking_lot::Mutex;
 use storage::files::StoredFiles;
 use storage::tags::Tags;
 use storage::templates::Templates;
@@ -63,6 +64,7 @@ use tenants::quotas::Quotas;
 use tokio::sync::OnceCell;
 use types::{FullName, Tenant};
 
+use crate::request::Outcome;
 use crate::tracked::TrackedBuild;
 pub use derive::Derivation;
 pub use error::BuildError;
@@ -105,6 +107,14 @@ pub(crate) struct Options {
     cpu_model: ModelChoice,
     pull: bool,
     no_cache: bool,
+    /// Whether the result is an image of Docker's API.
+    is_for_containers: bool,
+    /// Whether the result has a description of the pulled image.
+    is_described: bool,
+    /// Further lines for /etc/hosts in `RUN` steps.
+    hosts: Vec<String>,
+    /// Whether `RUN` steps have no network.
+    no_network: bool,
     /// Whether the result is used even if the image's health check does not pass, as a container would be.
     is_health_optional: bool,
     /// Whether the build waits for the quota of builds, because its request has already been accepted.
@@ -123,6 +133,8 @@ pub(crate) struct Build<'a> {
     /// Set once something was missing from the cache.
     tracked: OnceCell<TrackedBuild>,
     started: Instant,
+    /// The helper's description of the image that it has pulled last.
+    description: Mutex<Option<serde_json::Value>>,
 }
 
 /// Builds templates.
@@ -194,8 +206,8 @@ impl Builds {
         self.settings.get().ok_or(BuildError::Unavailable)
     }
 
-    /// Runs a build on this node. `context` is the tar archive of a Dockerfile. Dropping the future cancels the build; the steps
-    /// that have finished stay in the cache.
+    /// Runs a build on this node. `context` is the tar archive of a Dockerfile or of an image. Dropping the future cancels the
+    /// build; the steps that have finished stay in the cache.
     ///
     /// # Errors
     /// [`BuildError`] if the name is taken, an image cannot be pulled, a step fails, or the result cannot be saved.
@@ -215,13 +227,10 @@ impl Builds {
                 member.read().await?;
             }
             let build = Build::new(self, caller, tenant, Options { subject, ..options }, log);
-            let context = match context {
-                Some(file) => Some(Arc::new(blocking(move || Ok(Context::open(file)?)).await?)),
-                None => None,
-            };
             let outcome = build.run_source(name.as_ref(), &source, context, &start).await;
             let is_cached = !build.tracked.initialized();
-            let (layer, config) = build.end(outcome)?;
+            let description = build.description.lock().take();
+            let Outcome { layer, config, agent_revision } = build.end(outcome)?;
             Ok(Built {
                 template: name.unwrap_or(layer.name).to_string(),
                 digest: layer.digest.to_string(),
@@ -229,6 +238,8 @@ impl Builds {
                 workdir: config.directory(),
                 user: config.user(),
                 config: serde_json::to_value(&config).ok(),
+                agent_revision,
+                description,
             })
         };
         Box::pin(async move { tokio::time::timeout(timeout, building).await.unwrap_or(Err(BuildError::Timeout)) })
@@ -237,7 +248,16 @@ impl Builds {
 
 impl<'a> Build<'a> {
     fn new(builds: &'a Arc<Builds>, caller: &'a Caller, tenant: Tenant, options: Options, log: Log<'a>) -> Self {
-        Self { builds, caller, tenant, options, log, tracked: OnceCell::new(), started: Instant::now() }
+        Self {
+            builds,
+            caller,
+            tenant,
+            options,
+            log,
+            tracked: OnceCell::new(),
+            started: Instant::now(),
+            description: Mutex::default(),
+        }
     }
 
     /// Returns a directory that only builds of this tenant use, and creates it if necessary.

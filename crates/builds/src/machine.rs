@@ -43,13 +43,14 @@ pub(crate) struct Facts {
     pub(crate) image: Option<ImageRecord>,
     pub(crate) start: Option<Start>,
     pub(crate) has_warm_script: bool,
+    pub(crate) agent_revision: u16,
 }
 
 /// The content of [`IMAGE_FILE`].
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ImageRecord {
     pub(crate) format: u32,
-    /// Digest of the image's manifest; empty for the result of a Dockerfile.
+    /// Digest of the image's manifest; empty unless it was pulled.
     pub(crate) digest: String,
     pub(crate) config: Config,
 }
@@ -135,7 +136,9 @@ impl Build<'_> {
         let machine = self.fork(layer, Network::None).await?;
         let (image, start) = (machine.read_file(IMAGE_FILE).await?, machine.read_file(START_FILE).await?);
         let record = serde_json::from_slice::<ImageRecord>(&image).ok();
+        let agent_revision = machine.connect().await?.revision().await?;
         let facts = Arc::new(Facts {
+            agent_revision,
             memory_bytes: machine.memory_bytes,
             vcpus: machine.vcpus,
             disk_bytes: machine.disk_bytes,

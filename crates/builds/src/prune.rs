@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::Caller;
+use api::wire::PruneAnswer;
 use control::catalog::Kind;
+use control::state::ImageKey;
 use membership::OperationError;
 use types::{FullName, Name, Tenant};
 
@@ -19,26 +21,31 @@ use crate::{BUILD_TIMEOUT, BuildError, Builds, blocking};
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Time after which an unused entry or file is removed.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Prefix of the records of Docker's images. One that an earlier release has pulled has an entry as its template.
+const IMAGE_RECORDS: &str = "docker/1/image/";
 
 impl Builds {
     /// Removes the caller's cache entries that no named template points at, and this node's downloaded layers and cache mounts.
-    /// Returns the number of entries.
     ///
     /// # Errors
     /// [`OperationError`] if there is no quorum, or the store cannot be written.
-    pub async fn prune_builds(&self, caller: &Caller) -> Result<u64, OperationError> {
+    pub async fn prune_builds(&self, caller: &Caller) -> Result<PruneAnswer, OperationError> {
         let stored = self.local.store().entries().into_iter();
         let mut names: BTreeSet<FullName> = stored.map(|entry| entry.name).collect();
         if let Ok(member) = self.local.member() {
             let state = member.read().await?;
             names.extend(state.templates.keys().map(|(tenant, name)| FullName { tenant: tenant.clone(), name: name.clone() }));
         }
-        let mut removed = 0;
+        let mut answer = PruneAnswer { removed: 0, removed_bytes: 0 };
         for name in names.iter().filter(|name| caller.sees(&name.tenant) && Kind::of(&name.name) == Kind::Cache) {
-            removed += u64::from(self.prune_entry(caller, name).await?);
+            let bytes = self.entry_bytes(name).unwrap_or(0);
+            if self.prune_entry(caller, name).await? {
+                answer.removed += 1;
+                answer.removed_bytes += bytes;
+            }
         }
         self.prune_unused(caller, Duration::ZERO).await;
-        Ok(removed)
+        Ok(answer)
     }
 
     /// Returns the size of a tenant's downloaded layers and cache mounts on this node.
@@ -88,12 +95,26 @@ impl Builds {
         }
     }
 
-    /// Removes an entry, unless it is being made or has a second name. Returns whether it was removed.
+    /// Removes an entry, unless it is being made, has a second name, or is an image of Docker. Returns whether it was removed.
     async fn prune_entry(&self, caller: &Caller, name: &FullName) -> Result<bool, OperationError> {
         match self.locks.of(name).try_lock_owned() {
-            Ok(_lock) if !self.has_user_name(name) => self.templates.remove_if_present(caller, name).await,
+            Ok(_lock) if !self.has_user_name(name) && !self.is_docker_image(name) => {
+                self.templates.remove_if_present(caller, name).await
+            }
             _ => Ok(false),
         }
+    }
+
+    fn is_docker_image(&self, name: &FullName) -> bool {
+        let Ok(member) = self.local.member() else { return false };
+        let state = member.consensus.stale();
+        state.records.with_prefix(&name.tenant, IMAGE_RECORDS).any(|(_, record)| record.expose().contains(name.name.as_str()))
+    }
+
+    fn entry_bytes(&self, name: &FullName) -> Option<u64> {
+        let key = ImageKey { tenant: name.tenant.clone(), digest: self.digest_of_name(name)? };
+        let state = self.local.member().ok()?.consensus.stale();
+        state.images.get(&key).map(|image| image.facts.size_bytes())
     }
 }
 

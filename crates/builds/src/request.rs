@@ -1,12 +1,14 @@
 //! Checks a build request, and chooses the steps for its source.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::sync::Arc;
 
 use api::Caller;
 use api::wire::{BuildSource, BuildStart, ClusterBuildRequest, DockerfileSource, ModelChoice};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use control::state::format::WITH_KEY_REMOVAL;
 use control::state::{ImageKey, Level, Node, NodeFacts};
 use dockerfile::{Config, Context, Dockerfile, Plan};
 use membership::OperationError;
@@ -17,8 +19,9 @@ use types::{CpuProfile, DiskSize, FullName, MemorySize, NodeId, Tenant};
 
 use crate::cache::Layer;
 use crate::machine::Network;
+use crate::placement::takes_builds;
 use crate::stages::Inputs;
-use crate::{BUILD_TIMEOUT, Build, BuildError, Builds, Derivation, Frontend, Options, Recipe, images};
+use crate::{BUILD_TIMEOUT, Build, BuildError, Builds, Derivation, Frontend, Options, Recipe, blocking, images};
 
 /// A build request whose permissions, sizes and Dockerfile have been checked.
 pub struct PreparedBuild<'a> {
@@ -40,7 +43,24 @@ pub(crate) enum Source<'a> {
 pub(crate) enum CachedSource {
     Image(String),
     Template(FullName),
+    Archive(String),
     Dockerfile { path: String, plan: Box<Plan>, secrets: BTreeMap<String, Vec<u8>> },
+}
+
+/// The result of a source's steps.
+pub(crate) struct Outcome {
+    /// The template that users fork.
+    pub(crate) layer: Layer,
+    pub(crate) config: Config,
+    /// Only known in a build for containers.
+    pub(crate) agent_revision: Option<u16>,
+}
+
+/// The file that has followed a request.
+enum Upload {
+    None,
+    Context(Arc<Context>),
+    Archive(File),
 }
 
 impl<'a> PreparedBuild<'a> {
@@ -76,10 +96,10 @@ impl<'a> PreparedBuild<'a> {
         if let Source::Cached(CachedSource::Template(name)) = &self.source { Some(name) } else { None }
     }
 
-    /// Returns whether the build has a context.
+    /// Returns whether a context or an archive follows the request.
     #[must_use]
     pub fn has_context(&self) -> bool {
-        matches!(self.source, Source::Cached(CachedSource::Dockerfile { .. }))
+        matches!(self.source, Source::Cached(CachedSource::Dockerfile { .. } | CachedSource::Archive(_)))
     }
 }
 
@@ -88,6 +108,7 @@ impl CachedSource {
         match self {
             Self::Image(image) => image.clone(),
             Self::Template(name) => name.to_string(),
+            Self::Archive(_) => "archive".to_owned(),
             Self::Dockerfile { plan, .. } => {
                 let first = plan.images.first().and_then(|image| images::reference(image).ok());
                 first.map_or_else(|| "scratch".to_owned(), |image| image.to_string())
@@ -98,7 +119,7 @@ impl CachedSource {
 
 impl Builds {
     /// Checks a request without starting anything. Users with the level `submit` may only prepare an image or another size of a
-    /// template, since that is part of a fork.
+    /// template, since that is part of a fork, and keep it as a pulled image of Docker's API.
     ///
     /// # Errors
     /// [`BuildError`] if the caller lacks permission, the request is invalid, or this node cannot run builds.
@@ -115,10 +136,14 @@ impl Builds {
             pull,
             no_cache,
             mut start,
+            is_for_containers,
         } = request;
         let is_plain_start = start == BuildStart { no_command: start.no_command, ..BuildStart::default() };
         let is_admin = caller.rights.as_ref().is_some_and(|rights| rights.level >= Level::Admin);
-        if !is_admin && (name.is_some() || no_cache || !is_plain_start || matches!(from, BuildSource::Dockerfile(_))) {
+        let is_pulled = |name: &str| name.starts_with(ClusterBuildRequest::PULLED_PREFIX) && !name.contains('/');
+        let is_named = name.as_deref().is_some_and(|name| !(is_for_containers && is_pulled(name)));
+        let is_upload = matches!(from, BuildSource::Dockerfile(_) | BuildSource::Archive(_));
+        if !is_admin && (is_named || no_cache || !is_plain_start || is_upload) {
             return Err(OperationError::from(caller.denied("only admins may build named templates and Dockerfiles")).into());
         }
         memory_bytes.map(MemorySize::from_bytes).transpose().map_err(NodeError::from)?;
@@ -131,7 +156,10 @@ impl Builds {
             Ok::<FullName, OperationError>(caller.name(&format!("{}/{}", name.tenant, name.name))?)
         };
         let name = name.as_deref().map(full_name).transpose()?;
+        let is_described = is_for_containers && matches!(from, BuildSource::Image(_));
         let mut bases = BTreeMap::new();
+        let mut hosts = Vec::new();
+        let mut no_network = false;
         let source = match from {
             BuildSource::Image(image) => CachedSource::Image(images::reference(&image)?.to_string()),
             BuildSource::Dockerfile(source) => {
@@ -140,9 +168,12 @@ impl Builds {
                     let config = serde_json::from_value(base.config.clone()).map_err(invalid)?;
                     bases.insert(image.clone(), (full_name(&base.template)?, config));
                 }
+                hosts.clone_from(&source.hosts);
+                no_network = source.no_network;
                 parse(source)?
             }
-            BuildSource::Template(_) if name.is_some() || start != BuildStart::default() => {
+            BuildSource::Archive(image) => CachedSource::Archive(image),
+            BuildSource::Template(_) if (name.is_some() && !is_for_containers) || start != BuildStart::default() => {
                 let message = "a build from a template has no `name` and no `start`; derive a template instead";
                 return Err(OperationError::Invalid(message.to_owned()).into());
             }
@@ -153,13 +184,14 @@ impl Builds {
             (Some(name), _) | (_, CachedSource::Template(name)) => name.tenant.clone(),
             _ => own,
         };
-        if bases.values().any(|(base, _)| base.tenant != tenant) {
-            return Err(
-                OperationError::Invalid("the templates in `images` must belong to the build's tenant".to_owned()).into()
-            );
+        let is_foreign = matches!(&source, CachedSource::Template(template) if template.tenant != tenant);
+        if is_foreign || bases.values().any(|(base, _)| base.tenant != tenant) {
+            let message = "the templates in `from` and `images` must belong to the build's tenant";
+            return Err(OperationError::Invalid(message.to_owned()).into());
         }
         // Whoever forks an image directly gets what a container of it would have.
-        start.allow_secrets |= name.is_none();
+        start.allow_secrets |= name.is_none() || is_for_containers;
+        start.no_command |= is_for_containers;
         let options = Options {
             subject: String::new(),
             credentials,
@@ -168,8 +200,12 @@ impl Builds {
             vcpus,
             disk_bytes,
             cpu_model,
-            pull,
+            pull: pull || is_described,
             no_cache,
+            is_for_containers,
+            is_described,
+            hosts,
+            no_network,
             is_health_optional: name.is_none(),
             is_queued: false,
             timeout: Some(BUILD_TIMEOUT),
@@ -192,8 +228,15 @@ impl Builds {
         let inherited: Vec<CpuProfile> = templates.filter_map(|name| self.cpu_of_template(name)).collect();
         let has_cpu = |node: &Node| provides_cpu(&node.facts, build.options.cpu_model, &inherited);
 
+        // Nodes of earlier releases cannot parse a request for containers. They get one only if no other can take it.
+        let state = self.local.member().ok()?.consensus.stale();
+        let is_current = |node: &Node| has_cpu(node) && node.reads(WITH_KEY_REMOVAL);
+        let needs_current =
+            build.options.is_for_containers && state.nodes.values().any(|node| takes_builds(node) && is_current(node));
+        let is_able = |node: &Node| if needs_current { is_current(node) } else { has_cpu(node) };
+
         let needs_internet = build.has_context() || build.start.network;
-        self.node_for_base(&format!("{} {}", build.tenant, source.base()), needs_internet, has_cpu)
+        self.node_for_base(&format!("{} {}", build.tenant, source.base()), needs_internet, is_able)
     }
 
     fn cpu_of_template(&self, name: &FullName) -> Option<CpuProfile> {
@@ -204,24 +247,32 @@ impl Builds {
 }
 
 impl Build<'_> {
-    /// Runs the steps of a source. Returns the template that users fork, and its settings.
+    /// Runs the steps of a source.
     pub(crate) async fn run_source(
         &self,
         name: Option<&FullName>,
         source: &Source<'_>,
-        context: Option<Arc<Context>>,
+        upload: Option<File>,
         start: &BuildStart,
-    ) -> Result<(Layer, Config), BuildError> {
+    ) -> Result<Outcome, BuildError> {
+        let upload = match upload {
+            None => Upload::None,
+            Some(file) if matches!(source, Source::Cached(CachedSource::Archive(_))) => Upload::Archive(file),
+            Some(file) => Upload::Context(Arc::new(blocking(move || Ok(Context::open(file)?)).await?)),
+        };
+
         let own_name = || name.expect("only the cache keeps a result without a name");
         let saved = match source {
             Source::Cached(source) => {
                 let replaces = name.map(|name| self.builds.replaceable(name)).transpose()?.flatten();
                 let attempt = || async {
-                    let (layer, config) = self.last_entry(source, context.clone(), start).await?;
+                    let (layer, config) = self.last_entry(source, &upload, start).await?;
+                    let agent_revision =
+                        if self.options.is_for_containers { Some(self.facts(&layer).await?.agent_revision) } else { None };
                     if let Some(name) = name {
                         self.assign(name.clone(), layer.clone(), replaces).await?;
                     }
-                    Ok((layer, config))
+                    Ok(Outcome { layer, config, agent_revision })
                 };
                 return self.with_restarts(attempt).await;
             }
@@ -233,13 +284,13 @@ impl Build<'_> {
             Source::Derived(derivation) => self.derive(own_name(), derivation).await.map(|()| own_name().clone())?,
             Source::Recipe(recipe, frontend) => self.run_recipe(recipe, *frontend).await?,
         };
-        Ok((self.template(&saved)?, Config::default()))
+        Ok(Outcome { layer: self.template(&saved)?, config: Config::default(), agent_revision: None })
     }
 
     async fn last_entry(
         &self,
         source: &CachedSource,
-        context: Option<Arc<Context>>,
+        upload: &Upload,
         start: &BuildStart,
     ) -> Result<(Layer, Config), BuildError> {
         match source {
@@ -249,12 +300,25 @@ impl Build<'_> {
             }
             CachedSource::Image(image) => {
                 let (layer, config) = self.image(Some(image)).await?;
+                if self.options.is_described {
+                    self.check_is_described(&layer).await?;
+                }
+                Ok((self.finish(&layer, &config, false, start).await?, config))
+            }
+            CachedSource::Archive(image) => {
+                let Upload::Archive(archive) = upload else {
+                    return Err(OperationError::Invalid("the archive must follow the request".to_owned()).into());
+                };
+                let (layer, config) = self.image_in(archive, image).await?;
                 Ok((self.finish(&layer, &config, false, start).await?, config))
             }
             CachedSource::Dockerfile { path, plan, secrets } => {
-                let context = context.ok_or_else(|| OperationError::Invalid("a Dockerfile needs a context".to_owned()))?;
-                let network = if start.network { Network::Required } else { Network::IfOffered };
-                let inputs = Inputs { path, plan, context, secrets, network, stages: BTreeMap::new() };
+                let Upload::Context(context) = upload else {
+                    return Err(OperationError::Invalid("a Dockerfile needs a context".to_owned()).into());
+                };
+                let offered = if start.network { Network::Required } else { Network::IfOffered };
+                let network = if self.options.no_network { Network::None } else { offered };
+                let inputs = Inputs { path, plan, context: Arc::clone(context), secrets, network, stages: BTreeMap::new() };
                 let (layer, config) = self.dockerfile(inputs).await?;
                 Ok((self.finish(&layer, &config, true, start).await?, config))
             }
@@ -270,7 +334,7 @@ fn provides_cpu(node: &NodeFacts, model: ModelChoice, inherited: &[CpuProfile]) 
 }
 
 fn parse(source: DockerfileSource) -> Result<CachedSource, BuildError> {
-    let DockerfileSource { text, path, target, arguments, secrets, images: _ } = source;
+    let DockerfileSource { text, path, target, arguments, secrets, .. } = source;
     let path = path.map_or_else(|| "Dockerfile".to_owned(), |path| format!("{path:.200}"));
     let plan = Dockerfile::parse(&text).and_then(|file| Plan::new(file, arguments, target.as_deref()));
     let plan = Box::new(plan.map_err(|error| BuildError::of_dockerfile(&path, error))?);

@@ -23,6 +23,7 @@ use crate::{Build, BuildError};
 pub(crate) const MOUNTS: &str = "mounts";
 /// Maximum size of a cache mount that is kept, in bytes.
 const MOUNT_BYTES_MAX: u64 = 2 << 30;
+const HOSTS_FILE: &str = "/etc/hosts";
 
 impl Build<'_> {
     /// Runs a step, ends the programs that it leaves, and removes its mounts. `sources` has the files of each bind mount and
@@ -74,6 +75,9 @@ impl Build<'_> {
                 machine.request(BuildRequest::Mount { source, target, is_read_only: mount.is_read_only }).await?;
             }
         }
+        if !self.options.hosts.is_empty() {
+            self.mount_hosts(machine).await?;
+        }
         if let Some(script) = &run.script {
             let archive =
                 Archive::new(self.builds.build_file()?).of_file("script", 0o755, script.len() as u64, script.as_bytes());
@@ -81,7 +85,7 @@ impl Build<'_> {
         }
         let Run { arguments, directory, user, .. } = run.clone();
         let outcome = self.execute(machine, Exec { arguments, environment, directory, user, ..Exec::default() }).await;
-        if outcome.is_err() && !machine.is_connected && run.has_network {
+        if outcome.is_err() && !machine.is_connected && run.has_network && !self.options.no_network {
             self.warn(
                 "the step had no internet access, because the node that ran it has neither --guest-router nor --guest-nat"
                     .to_owned(),
@@ -99,25 +103,49 @@ impl Build<'_> {
     /// Runs a program, which must exit with status 0, and sends its output to the log.
     pub(crate) async fn execute(&self, machine: &Machine, program: Exec) -> Result<(), BuildError> {
         let mut agent = machine.connect().await?;
+        let arguments = program.arguments.clone();
         agent.run(program, false).await?;
-        let (mut tail, mut unsent) = (Vec::new(), Vec::new());
+
+        let mut tail = Vec::new();
+        let mut unsent = [Vec::new(), Vec::new()];
         loop {
-            match agent.receiver.receive().await? {
+            let message = agent.receiver.receive().await?;
+            let is_apart = self.options.is_for_containers && matches!(message, FromAgent::Stderr(_));
+            match message {
                 FromAgent::Stdout(bytes) | FromAgent::Stderr(bytes) => {
                     tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
                     tail.extend(&bytes);
-                    (self.log)(BuildEvent::Output(types::text::decode_chunk(&mut unsent, &bytes)));
+                    let text = types::text::decode_chunk(&mut unsent[usize::from(is_apart)], &bytes);
+                    (self.log)(if is_apart { BuildEvent::ErrorOutput(text) } else { BuildEvent::Output(text) });
                 }
                 FromAgent::Exited(Exit::Status(0)) => return Ok(()),
                 FromAgent::Exited(exit) => {
                     if is_illegal_instruction(exit) && self.builds.local.service().machines().lacks_avx(machine.id) {
                         self.warn(AVX_HINT.to_owned());
                     }
+                    if self.options.is_for_containers {
+                        let status = match exit {
+                            Exit::Status(status) => status,
+                            Exit::Signal(signal) => signal.saturating_add(128),
+                        };
+                        (self.log)(BuildEvent::CommandFailed { arguments, status });
+                    }
                     return Err(AgentError::program(exit, &tail).into());
                 }
                 _ => return Err(GuestError::Unexpected.into()),
             }
         }
+    }
+
+    /// Covers /etc/hosts with a copy that has the build's further lines.
+    async fn mount_hosts(&self, machine: &Machine) -> Result<(), BuildError> {
+        let mut content = machine.read_file(HOSTS_FILE).await?;
+        content.extend(format!("\n{}\n", self.options.hosts.join("\n")).bytes());
+
+        let copy = format!("{MEMORY_STAGING}/hosts");
+        let archive = Archive::new(self.builds.build_file()?).of_file("hosts", 0o644, content.len() as u64, &content[..])?;
+        machine.unpack(Unpack { destination: copy.clone(), ..Unpack::default() }, archive).await?;
+        machine.request(BuildRequest::Mount { source: Some(copy), target: HOSTS_FILE.to_owned(), is_read_only: false }).await
     }
 
     async fn write_secret(&self, machine: &Machine, mount: &Mount, secret: &[u8], path: &str) -> Result<(), BuildError> {

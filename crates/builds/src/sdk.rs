@@ -32,9 +32,9 @@ impl Builds {
         frontend: &dyn Frontend,
     ) -> Result<(), BuildError> {
         let log = |event: BuildEvent| match event {
-            BuildEvent::Step(text) | BuildEvent::Output(text) => frontend.output(&text),
+            BuildEvent::Step(text) | BuildEvent::Output(text) | BuildEvent::ErrorOutput(text) => frontend.output(&text),
             BuildEvent::Warning(text) => frontend.output(&format!("warning: {text}")),
-            BuildEvent::Progress(_) | BuildEvent::Done(_) | BuildEvent::Error(_) => {}
+            BuildEvent::Progress(_) | BuildEvent::CommandFailed { .. } | BuildEvent::Done(_) | BuildEvent::Error(_) => {}
         };
         self.build_settings()?;
         let vcpus_max = if self.local.service().cpu().is_software() { Class::SOFT_VCPUS_MAX } else { Class::VCPUS_MAX };

@@ -112,7 +112,10 @@ impl Build<'_> {
         action: &Action,
     ) -> Result<Layer, BuildError> {
         let sources = self.sources(inputs, action).await?;
-        let hashes: Vec<&str> = sources.iter().map(|source| source.hash.as_str()).collect();
+        let mut hashes: Vec<&str> = sources.iter().map(|source| source.hash.as_str()).collect();
+        if matches!(action, Action::Run(_)) {
+            hashes.extend(self.options.hosts.iter().map(String::as_str));
+        }
         let network = if matches!(action, Action::Run(run) if run.has_network) { inputs.network } else { Network::None };
         // Some commands, such as `apt-get update`, succeed without the internet and leave other files.
         let is_online = network != Network::None && self.builds.local.service().has_nat();

@@ -5,38 +5,45 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use api::Caller;
-use api::wire::{BuildEvent, ClusterBuildRequest, ErrorAnswer, PruneAnswer};
+use api::wire::{BuildEvent, BuildSource, ClusterBuildRequest, ErrorAnswer, PruneAnswer};
 use axum::Json;
 use axum::body::{Body, BodyDataStream, Bytes};
 use axum::extract::{Extension, Request, State as Shared};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use builds::{BuildError, PreparedBuild};
+use control::state::Rights;
 use futures_util::{StreamExt, stream};
 use membership::forward::{Forwarded, Lane};
+use serde::Deserialize;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 use tracing::Instrument;
+use utoipa::IntoParams;
 
 use super::app::{App, StreamSlot};
 use super::audit_log::AuditSubject;
 use super::error::ApiError;
+use super::extract::QueryOf;
 use super::forward::forward;
 
 /// Maximum size of the JSON object at the start of the body, in bytes.
 const REQUEST_BYTES_MAX: usize = 2 << 20;
 /// Maximum size of the whole body: the largest context with its tar headers.
 const BODY_BYTES_MAX: usize = 5 << 30;
+/// Maximum size of the whole body if the source is an archive.
+const ARCHIVE_BODY_BYTES_MAX: usize = 17 << 30;
 /// Maximum size of a build's events, in bytes. They are queued in memory for a slow client.
 const LOG_BYTES_MAX: usize = 16 << 20;
 /// Interval of the empty lines by which proxies and both ends see that a quiet build's connection is alive.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Builds a template from an image, a Dockerfile, or a template of another size
+/// Builds a template from an image, a Dockerfile, an archive, or a template of another size
 ///
 /// For a Dockerfile, the JSON object may be followed by a newline and the build context, as an uncompressed tar archive of at most
-/// 4 GiB. The response has one event per line, and empty lines; the last event is `done` or `error`. Closing the connection
-/// cancels the build. A `name`, a Dockerfile, `no_cache`, and `start` settings other than `no_command` need the level `admin`.
+/// 4 GiB. An archive of images follows in the same way, and has at most 16 GiB. The response has one event per line, and empty
+/// lines; the last event is `done` or `error`. Closing the connection cancels the build. A Dockerfile, an archive, `no_cache`,
+/// `start` settings other than `no_command`, and a `name` that does not begin with `docker.pulled.` need the level `admin`.
 #[utoipa::path(
     post,
     path = "/v1/builds",
@@ -55,8 +62,13 @@ pub(crate) async fn build_in_cluster(
     forwarded: Option<Extension<Forwarded>>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let mut upload = Upload { body: request.into_body().into_data_stream(), timeout: app.limits().read_timeout, received: 0 };
+    let body = request.into_body().into_data_stream();
+    let mut upload = Upload { body, timeout: app.limits().read_timeout, received: 0, bytes_max: BODY_BYTES_MAX };
     let (request, head, length) = upload.request().await?;
+    if matches!(request.from, BuildSource::Archive(_)) {
+        upload.bytes_max = ARCHIVE_BODY_BYTES_MAX;
+    }
+
     let prepared = app.services().builds.prepare_build(&caller, request).map_err(ApiError::from);
     let (prepared, slot) = match prepared.and_then(|prepared| Ok((prepared, app.stream_slot(&caller)?))) {
         Ok(admitted) => admitted,
@@ -82,7 +94,7 @@ pub(crate) async fn build_in_cluster(
         let bytes = if is_before_context { bytes.trim_ascii_start() } else { &bytes };
         is_before_context &= bytes.is_empty();
         if !is_before_context && !prepared.has_context() {
-            return Err(ApiError::bad_request("only the request for a Dockerfile may be followed by a context"));
+            return Err(ApiError::bad_request("only the request for a Dockerfile or an archive may be followed by a file"));
         }
         file.write_all(bytes).await.map_err(BuildError::Io)?;
         piece = upload.next().await?;
@@ -130,6 +142,7 @@ struct Upload {
     body: BodyDataStream,
     timeout: Duration,
     received: usize,
+    bytes_max: usize,
 }
 
 impl Upload {
@@ -138,7 +151,7 @@ impl Upload {
             tokio::time::timeout(self.timeout, self.body.next()).await.map_err(|_| ApiError::slow_request(self.timeout))?;
         let piece = piece.transpose().map_err(|error| ApiError::bad_request(format!("cannot read the body: {error}")))?;
         self.received += piece.as_ref().map_or(0, Bytes::len);
-        if self.received > BODY_BYTES_MAX { Err(ApiError::body_too_large(BODY_BYTES_MAX)) } else { Ok(piece) }
+        if self.received > self.bytes_max { Err(ApiError::body_too_large(self.bytes_max)) } else { Ok(piece) }
     }
 
     /// Reads the JSON object at the start. Returns it with all bytes that were read, and its length in them.
@@ -163,6 +176,14 @@ impl Upload {
     }
 }
 
+/// Parameters of a request to empty the build cache.
+#[derive(Clone, Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct PruneQuery {
+    /// Tenant whose cache is emptied; by default all that the caller may access.
+    tenant: Option<String>,
+}
+
 /// Empties the build cache
 ///
 /// Removes the caller's cache entries on all nodes, except those that a named template points at, and the responding node's
@@ -171,11 +192,15 @@ impl Upload {
     post,
     path = "/v1/builds/prune",
     tag = "templates",
+    params(PruneQuery),
     responses((status = 200, description = "The cache was pruned", body = PruneAnswer))
 )]
 pub(crate) async fn prune(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
+    QueryOf(query): QueryOf<PruneQuery>,
 ) -> Result<Json<PruneAnswer>, ApiError> {
-    Ok(Json(PruneAnswer { removed: app.services().builds.prune_builds(&caller).await? }))
+    let tenant = caller.tenant_for(query.tenant.as_deref())?;
+    let rights = caller.rights.as_ref().map(|rights| Rights { level: rights.level, tenant });
+    Ok(Json(app.services().builds.prune_builds(&Caller { rights, ..caller }).await?))
 }

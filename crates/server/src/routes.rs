@@ -95,7 +95,8 @@ fn declare_routes() -> Routes {
     routes.public(ADMIN, routes!(archive::export));
     routes.public(ADMIN, routes!(archive::import));
     routes.public(READ, routes!(templates::show));
-    routes.public(ADMIN, routes!(templates::remove));
+    // Anything but a pulled image requires more rights, which the handler checks.
+    routes.public(SUBMIT, routes!(templates::remove));
     // Pushes and pulls make the node connect to a host of the caller's choice.
     routes.public(Need::Cluster, routes!(push::push));
     routes.public(Need::Cluster, routes!(push::pull));

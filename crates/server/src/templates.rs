@@ -7,12 +7,16 @@ use ::node::guest::template::{BuildSpec, Root, WarmUp};
 use agent::protocol::{Exec, GateRules, ImageDefaults};
 use api::Caller;
 use api::client::AGENT_PROTOCOL;
-use api::wire::{BuildRequest, DeriveRequest, ErrorAnswer, GuestImage, GuestProgram, RemovedAnswer, Template, TemplatesAnswer};
+use api::wire::{
+    BuildRequest, ClusterBuildRequest, DeriveRequest, ErrorAnswer, GuestImage, GuestProgram, RemovedAnswer, Template,
+    TemplatesAnswer,
+};
 use axum::Json;
 use axum::extract::{Extension, Request, State as Shared};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use builds::{Derivation, PreparedBuild};
+use control::state::Level;
 use hyper::upgrade::OnUpgrade;
 use membership::forward::Forwarded;
 use serde::Deserialize;
@@ -158,7 +162,8 @@ pub(crate) async fn show(
 
 /// Removes a template
 ///
-/// Machines that were forked from the template keep running.
+/// Machines that were forked from the template keep running. A name that does not begin with `docker.pulled.` needs the level
+/// `admin`.
 #[utoipa::path(
     delete,
     path = "/v1/templates/{name}",
@@ -173,6 +178,11 @@ pub(crate) async fn remove(
     PathText(name): PathText,
 ) -> Result<Json<RemovedAnswer>, ApiError> {
     let name = caller.name(&name)?;
+    let is_admin = caller.rights.as_ref().is_some_and(|rights| rights.level >= Level::Admin);
+    if !is_admin && !name.name.as_str().starts_with(ClusterBuildRequest::PULLED_PREFIX) {
+        return Err(caller.denied("only admins may remove templates other than pulled images").into());
+    }
+
     app.services().templates.remove_template(&caller, &name, forwarded.is_some()).await?;
     Ok(Json(RemovedAnswer { removed: name.to_string() }))
 }

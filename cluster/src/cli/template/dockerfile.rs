@@ -99,7 +99,7 @@ impl Arguments {
             target,
             arguments,
             secrets,
-            images: BTreeMap::new(),
+            ..DockerfileSource::default()
         };
         Ok((
             ClusterBuildRequest { credentials, pull, no_cache, ..ClusterBuildRequest::of(BuildSource::Dockerfile(source)) },

@@ -10,6 +10,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Bytes;
 use hyper::{Method, header};
 
+use super::path::path;
 use super::{BodyStream, Client, ClientError, Parsed, parse_error};
 use crate::wire::{BuildEvent, Built, ClusterBuildRequest, PruneAnswer};
 
@@ -19,7 +20,7 @@ const EVENT_BYTES_MAX: usize = 4 << 20;
 
 impl Client {
     /// Builds a template, and passes all events but the last to `on_event`. `context` is a tar archive with the files for a
-    /// Dockerfile. Dropping the future cancels the build.
+    /// Dockerfile, or with an image. Dropping the future cancels the build.
     ///
     /// # Errors
     /// Fails if the request is refused, the build fails, or the connection is lost.
@@ -73,6 +74,14 @@ impl Client {
     /// Fails if the caller is not an admin, or there is no quorum.
     pub async fn prune_builds(&self) -> Result<Parsed<PruneAnswer>, ClientError> {
         self.call(Method::POST, "/v1/builds/prune", Bytes::new()).await
+    }
+
+    /// Like [`Self::prune_builds`], for one tenant. Nodes of earlier versions prune all tenants that the caller may access.
+    ///
+    /// # Errors
+    /// Fails if the caller is not an admin of the tenant, or there is no quorum.
+    pub async fn prune_builds_of(&self, tenant: &str) -> Result<Parsed<PruneAnswer>, ClientError> {
+        self.call(Method::POST, &path(&["builds", "prune"]).query("tenant", tenant), Bytes::new()).await
     }
 }
 

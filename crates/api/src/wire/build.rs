@@ -44,9 +44,16 @@ pub struct ClusterBuildRequest {
     /// Warm-up of the template of an image or a Dockerfile.
     #[serde(default)]
     pub start: BuildStart,
+    /// Whether the template is an image of Docker's API; `false` by default. Nothing runs in it, and /run and /tmp are on its
+    /// disk. An image is then always pulled, a template is always booted again, and events and result have more details.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_for_containers: bool,
 }
 
 impl ClusterBuildRequest {
+    /// Prefix of the names of pulled images of Docker's API, which users with the level `submit` may create and remove.
+    pub const PULLED_PREFIX: &str = "docker.pulled.";
+
     /// Creates a request with the API's defaults for all optional fields.
     #[must_use]
     pub fn of(from: BuildSource) -> Self {
@@ -62,11 +69,12 @@ impl ClusterBuildRequest {
             pull: false,
             no_cache: false,
             start: BuildStart::default(),
+            is_for_containers: false,
         }
     }
 }
 
-/// Source of a build: an `image`, a `template` or a `dockerfile`.
+/// Source of a build: an `image`, a `template`, a `dockerfile` or an `archive`.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum BuildSource {
@@ -76,6 +84,8 @@ pub enum BuildSource {
     Template(String),
     /// A Dockerfile.
     Dockerfile(DockerfileSource),
+    /// The name or ID of an image in the archive of `docker save` that follows the request; empty if it has only one.
+    Archive(String),
 }
 
 /// A Dockerfile with its inputs.
@@ -100,6 +110,12 @@ pub struct DockerfileSource {
     /// Templates that take the place of images, by the text with which `FROM` or `--from` names the image.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub images: BTreeMap<String, BaseTemplate>,
+    /// Further lines that /etc/hosts has during `RUN` steps.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub hosts: Vec<String>,
+    /// Whether `RUN` steps have no network; `false` by default.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_network: bool,
 }
 
 /// Template whose disk takes the place of an image in a Dockerfile.
@@ -145,6 +161,15 @@ pub enum BuildEvent {
     Progress(String),
     /// Output of a command.
     Output(String),
+    /// Standard error of a command, in a build for containers. Other builds send it as `output`.
+    ErrorOutput(String),
+    /// A command has failed, in a build for containers. The build's error follows.
+    CommandFailed {
+        /// The program and its arguments.
+        arguments: Vec<String>,
+        /// Its exit status, or 128 plus the number of the signal that has killed it.
+        status: i32,
+    },
     /// Something that does not fail the build.
     Warning(String),
     /// The template is built.
@@ -173,6 +198,14 @@ pub struct Built {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Object>)]
     pub config: Option<serde_json::Value>,
+    /// For containers: the protocol revision of the template's agent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub agent_revision: Option<u16>,
+    /// For containers, if the source is an `image`: an `id` that is a hash of its content, the `digest` of its manifest, and
+    /// `created`, `author` and `history` as in the OCI image specification.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Object>)]
+    pub description: Option<serde_json::Value>,
 }
 
 /// Result of pruning the build cache.
@@ -180,4 +213,7 @@ pub struct Built {
 pub struct PruneAnswer {
     /// Number of cache entries that were removed.
     pub removed: u64,
+    /// Their size in bytes, before sharing and compression. Nodes of earlier versions omit it.
+    #[serde(default)]
+    pub removed_bytes: u64,
 }
