@@ -17,6 +17,8 @@ const FIRST_DELAY: Duration = Duration::from_millis(50);
 const DELAY_MAX: Duration = Duration::from_secs(1);
 /// A fork that takes this long while jobs run is assumed to have waited for their tasks.
 const WAITED_MIN: Duration = Duration::from_secs(1);
+/// How long a fork waits for an image that no node has. A restarted node reports its stored images a moment later.
+const LOST_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Returns whether the client has disconnected.
 pub type Gone<'a> = &'a (dyn Fn() -> bool + Send + Sync);
@@ -67,8 +69,8 @@ impl Forks {
                     (Ok(answer), lacks_room && is_repeatable && request.count > 0)
                 }
                 Err(error) => {
-                    let lacks_room =
-                        is_lack_of_room(error.code()) && !matches!(error, OperationError::Cluster(ClusterError::ImageLost));
+                    let is_lost = matches!(error, OperationError::Cluster(ClusterError::ImageLost));
+                    let lacks_room = is_lack_of_room(error.code()) && (!is_lost || began.elapsed() < LOST_WAIT_MAX);
                     let failures = vec![error.of(format!("{} more", request.count))];
                     (whole.take().map(|earlier| ForkAnswer { failures, ..earlier }).ok_or(error), lacks_room)
                 }
