@@ -368,6 +368,10 @@ pub enum Phase {
     Ready,
 }
 
+/// The part of the identity step `connections` that resets those to other members of private networks. The copy of a group's
+/// member lists it in [`Identity::without`], since its peers are copied with it.
+pub const MEMBER_CONNECTIONS: &str = "member-connections";
+
 /// Values that the host sends to a newly forked machine to make it distinct from its parent and siblings.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {

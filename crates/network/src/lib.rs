@@ -38,6 +38,7 @@ pub use nat::{NatError, firewall, networks_in_use, remove_abandoned};
 pub use policy::{HostService, LOOPBACK_NAME, PolicySettings};
 pub use proxy::HttpProxy;
 pub use range::{GuestRange, GuestRangeError, TAP_PREFIX};
+pub use router::addresses::is_private;
 pub use router::protocol::Attachment;
 pub use router_process::router_main;
 pub use rules::{Interception, Rules, RulesError, check_header, host_pattern, matches_host};

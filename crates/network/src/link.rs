@@ -26,6 +26,8 @@ pub struct Link {
     pub(crate) address: Ipv4Addr,
     pub(crate) prefix: u8,
     pub(crate) gateway: Ipv4Addr,
+    /// `None` if the guest's card is connected to a tap.
+    pub(crate) in_router: Option<LinkId>,
 }
 
 impl Link {

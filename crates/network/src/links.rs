@@ -10,7 +10,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use router::addresses::{GATEWAY, GUEST, PRIVATE_GATEWAY, PRIVATE_PREFIX};
-use router::protocol::{Exit, LinkSettings};
+use router::protocol::{Attachment, Exit, LinkSettings};
 use vm::Framing;
 
 use crate::error::NetworkError;
@@ -90,7 +90,13 @@ impl GuestNetwork {
         let tap = self.taps.as_ref().zip(rules).map(|(taps, rules)| self.make_tap(taps, rules)).transpose()?;
         let (exit, tap) = match tap {
             Some((descriptor, Subnet { host, guest })) if membership.is_none() => {
-                let link = Link { guest: Some(GuestId::Tap(guest)), address: guest, prefix: TAP_PREFIX, gateway: host };
+                let link = Link {
+                    guest: Some(GuestId::Tap(guest)),
+                    address: guest,
+                    prefix: TAP_PREFIX,
+                    gateway: host,
+                    in_router: None,
+                };
                 return Ok(Plug { link, descriptor, framing: Framing::Single });
             }
             Some((descriptor, Subnet { host, guest })) => (Exit::Tap { guest, host }, Some(descriptor)),
@@ -104,8 +110,9 @@ impl GuestNetwork {
             }
             None => (TAP_PREFIX, LinkSettings { address: GUEST, gateway: GATEWAY, exit, networks: Vec::new() }),
         };
-        let mut link = Link { guest: None, address: settings.address, prefix, gateway: settings.gateway };
+        let mut link = Link { guest: None, address: settings.address, prefix, gateway: settings.gateway, in_router: None };
         let (id, descriptor) = self.supervisor.attach(settings, tap)?;
+        link.in_router = Some(id);
 
         // The guest cannot send yet, and the gateway refuses guests that it does not know.
         match (exit, self.gateway.as_ref().zip(rules)) {
@@ -139,6 +146,13 @@ impl GuestNetwork {
             self.supervisor.apply_rules(link);
         }
         Ok(())
+    }
+
+    /// Replaces the private networks of a link that was created with a [`Membership`]. Blocks until the router has been told.
+    pub fn set_networks(&self, link: Link, networks: Vec<Attachment>) {
+        if let Some(id) = link.in_router {
+            self.supervisor.set_networks(id, networks);
+        }
     }
 
     /// Stops the router, and reverts the changes to the host. All guests must have exited.

@@ -10,8 +10,8 @@ use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
-use router::protocol::{Exit, FlowId, FlowKey, FromRouter, LinkId, LinkSettings, Protocol, Refusal, ToRouter};
+use parking_lot::{Mutex, MutexGuard};
+use router::protocol::{Attachment, Exit, FlowId, FlowKey, FromRouter, LinkId, LinkSettings, Protocol, Refusal, ToRouter};
 use router::{FLOWS_MAX, channel};
 use rustix::net::{AddressFamily, Shutdown, SocketFlags, SocketType};
 use rustix::process::{Resource, getrlimit};
@@ -27,7 +27,7 @@ use crate::router_process::RouterProcess;
 
 /// Minimum interval between two starts of the router.
 const RESTART_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum time that a change of rules waits for the router to be told.
+/// Maximum time that a change of rules or networks waits for the router to be told.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Supervisor {
@@ -169,18 +169,21 @@ impl Supervisor {
             return;
         }
 
-        let (done, flushed) = mpsc::channel();
         let state = self.state.lock();
         for (serial, key, _) in flows {
             state.send(ToRouter::Reset(FlowId { link, serial }, key), Arc::default());
         }
-        let is_queued =
-            state.session.as_ref().is_some_and(|session| session.outbox.send(Outgoing::Flush { _done: done }).is_ok());
-        drop(state);
+        flush(state);
+    }
 
-        if is_queued && flushed.recv_timeout(FLUSH_TIMEOUT) == Err(mpsc::RecvTimeoutError::Timeout) {
-            tracing::warn!("the router is slow to take new rules");
-        }
+    /// Replaces the private networks of a link, in this router and in those that follow it.
+    pub(crate) fn set_networks(&self, id: LinkId, networks: Vec<Attachment>) {
+        let mut state = self.state.lock();
+        let Some(link) = state.links.get_mut(&id) else { return };
+        link.settings.networks.clone_from(&networks);
+
+        state.send(ToRouter::SetNetworks(id, networks), Arc::default());
+        flush(state);
     }
 
     /// Stops the router, and waits until it has exited.
@@ -327,6 +330,17 @@ impl Supervisor {
         if matches!(link.settings.exit, Exit::Tap { .. }) {
             self.runtime.spawn_blocking(move || drop(link));
         }
+    }
+}
+
+/// Releases the lock, and waits until the router has been sent all messages so far.
+fn flush(state: MutexGuard<'_, State>) {
+    let (done, flushed) = mpsc::channel();
+    let is_queued = state.session.as_ref().is_some_and(|session| session.outbox.send(Outgoing::Flush { _done: done }).is_ok());
+    drop(state);
+
+    if is_queued && flushed.recv_timeout(FLUSH_TIMEOUT) == Err(mpsc::RecvTimeoutError::Timeout) {
+        tracing::warn!("the router is slow to take new settings");
     }
 }
 

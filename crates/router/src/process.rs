@@ -170,6 +170,7 @@ impl Process<'_> {
                 self.contain_panic(flow.link, |process| process.router.opened(flow, Err(refusal)))
             }
             ToRouter::Reset(flow, key) => self.contain_panic(flow.link, |process| process.router.reset(flow, key)),
+            ToRouter::SetNetworks(id, networks) => self.router.set_networks(id, networks),
         }
     }
 

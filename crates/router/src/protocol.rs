@@ -3,6 +3,7 @@
 //! ```text
 //!  node                              router
 //!  Attach + card [+ tap]   ──▶
+//!  [SetNetworks]           ──▶
 //!                          ◀──       Open               the guest has begun a flow
 //!  Opened + socket         ──▶                          or Refused, which ends the flow
 //!  [Reset]                 ──▶
@@ -85,6 +86,8 @@ pub struct Attachment {
     pub tenant: String,
     /// The network's name within its tenant.
     pub network: String,
+    /// The DNS suffix of its members' names. The copy of a network keeps that of its original.
+    pub domain: String,
     /// The guest's DNS names on this network, in lower case. Reverse lookups return the first.
     pub names: Vec<String>,
 }
@@ -113,6 +116,8 @@ pub enum ToRouter {
     Refused(FlowId, Refusal),
     /// Ends a flow, and resets the guest's connection, even if an earlier router has accepted that.
     Reset(FlowId, FlowKey),
+    /// Replaces a link's private networks. Its flows to the outside continue.
+    SetNetworks(LinkId, Vec<Attachment>),
 }
 
 /// A message from the router.

@@ -11,7 +11,7 @@ use crate::frames::{self, ARP, ETHERNET_HEADER, IPV4, Output};
 use crate::link::{Link, Shared};
 use crate::merging;
 use crate::packets::{self, ARP_TARGET};
-use crate::protocol::{Exit, FlowId, FlowKey, FromRouter, LinkId, LinkSettings, Protocol, Refusal};
+use crate::protocol::{Attachment, Exit, FlowId, FlowKey, FromRouter, LinkId, LinkSettings, Protocol, Refusal};
 use crate::switch::Switch;
 use crate::tcp::{Socket, Stack};
 use crate::uplink::{self, Mapping};
@@ -39,6 +39,14 @@ impl<S: Socket> Router<S> {
     pub fn attach(&mut self, id: LinkId, settings: LinkSettings) {
         self.switch.add(id, &settings);
         self.links.insert(id, Box::new(Link::new(id, settings)));
+    }
+
+    /// Replaces the private networks of a link.
+    pub fn set_networks(&mut self, id: LinkId, networks: Vec<Attachment>) {
+        let Some(link) = self.links.get_mut(&id) else { return };
+        self.switch.remove(id, &link.settings);
+        link.settings.networks = networks;
+        self.switch.add(id, &link.settings);
     }
 
     /// Removes a link with all its flows, and tells the node.
@@ -175,7 +183,8 @@ impl<S: Socket> Router<S> {
             return;
         }
 
-        if !link.settings.networks.is_empty() && is_private(destination) && destination != link.settings.gateway {
+        // A member that has left all its networks must not send to private addresses through its way out.
+        if is_private(link.settings.address) && is_private(destination) && destination != link.settings.gateway {
             match self.switch.peer(&link.settings, destination) {
                 Some(peer) => self.change(peer, |peer, _| peer.output.push(IPV4, packet.as_ref())),
                 None => link.send_unreachable(Icmpv4DstUnreachable::HostUnreachable, &packet),

@@ -37,7 +37,7 @@ impl Network {
 impl Switch {
     /// Adds a link to its networks. It replaces a link with the same address, whose machine has been rolled back or resumed.
     pub(crate) fn add(&mut self, link: LinkId, settings: &LinkSettings) {
-        for Attachment { tenant, network, names } in &settings.networks {
+        for Attachment { tenant, network, names, .. } in &settings.networks {
             let network = self.0.entry(tenant.clone()).or_default().entry(network.clone()).or_default();
             network.remove(settings.address);
 
@@ -87,6 +87,6 @@ impl Switch {
     }
 
     fn networks_of<'a>(&'a self, link: &'a LinkSettings) -> impl Iterator<Item = (&'a str, &'a Network)> {
-        link.networks.iter().filter_map(|of| Some((of.network.as_str(), self.0.get(&of.tenant)?.get(&of.network)?)))
+        link.networks.iter().filter_map(|of| Some((of.domain.as_str(), self.0.get(&of.tenant)?.get(&of.network)?)))
     }
 }

@@ -36,8 +36,8 @@ pub(super) struct Change<'a> {
     pub(super) old: &'a Address,
     /// `None` if the machine has no network any more. Its interface then keeps the old address.
     pub(super) new: Option<&'a Address>,
-    /// Whether this is still the same machine, which the members of its private networks know.
-    pub(super) is_resume: bool,
+    /// Whether the members of its private networks know this machine: it is resumed, or they are copied with it.
+    pub(super) keeps_members: bool,
 }
 
 impl Change<'_> {
@@ -47,7 +47,7 @@ impl Change<'_> {
         let is_in_subnet = (peer.to_bits() ^ own.to_bits()).leading_zeros() >= self.old.prefix.into();
         let is_member = is_in_subnet && self.old.gateway != Some(peer.octets());
 
-        let survives = keeps_address && (peer == own || self.is_resume && is_member);
+        let survives = keeps_address && (peer == own || self.keeps_members && is_member);
         local == own && !survives
     }
 }
@@ -121,14 +121,18 @@ mod tests {
 
         // The peers are the machine itself, another member, the gateway and a host outside.
         let peers = [[10, 240, 7, 7], [10, 240, 9, 9], [10, 240, 0, 1], [203, 0, 113, 1]];
-        for (new, is_resume, expected) in [
+        for (new, keeps_members, expected) in [
             (Some(&member), true, [false, false, true, true]),
             (Some(&member), false, [false, true, true, true]),
             (None, false, [false, true, true, true]),
             (Some(&other), true, [true; 4]),
         ] {
-            let change = Change { old: &member, new, is_resume };
-            assert_eq!(peers.map(|peer| change.cuts_off(member.address.into(), peer.into())), expected, "{new:?} {is_resume}");
+            let change = Change { old: &member, new, keeps_members };
+            assert_eq!(
+                peers.map(|peer| change.cuts_off(member.address.into(), peer.into())),
+                expected,
+                "{new:?} {keeps_members}"
+            );
             assert!(!change.cuts_off(Ipv4Addr::LOCALHOST, Ipv4Addr::LOCALHOST));
         }
     }

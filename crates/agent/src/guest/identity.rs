@@ -16,7 +16,7 @@ use rustix::time::{ClockId, Timespec, clock_settime};
 use super::etc::{self, replace, write_over};
 use super::{Guest, connections, variables};
 use crate::interface;
-use crate::protocol::{Address, Exit, Identity, Outcome, Phase, STEPS_MAX, Step, TEXT_MAX};
+use crate::protocol::{Address, Exit, Identity, MEMBER_CONNECTIONS, Outcome, Phase, STEPS_MAX, Step, TEXT_MAX};
 use crate::sys;
 
 const HOOKS: &str = "/etc/farfork/fork.d";
@@ -115,8 +115,9 @@ fn write_seed_files(mut urandom: &File, identity: &Identity) -> StepResult {
 
 /// Resets the connections that led out of the machine. A kernel that cannot do that does not fail the fork.
 fn reset_connections(guest: &Guest, identity: &Identity, is_resume: bool) -> StepResult {
-    let Some(old) = guest.address.lock().take() else { return Ok(Some("the machine had no network".to_owned())) };
-    let change = connections::Change { old: &old, new: identity.address.as_ref(), is_resume };
+    let Some(old) = guest.address.lock().clone() else { return Ok(Some("the machine had no network".to_owned())) };
+    let keeps_members = is_resume || identity.without.iter().any(|step| step == MEMBER_CONNECTIONS);
+    let change = connections::Change { old: &old, new: identity.address.as_ref(), keeps_members };
     Ok(connections::reset(&change).err().map(|error| format!("the kernel cannot reset connections: {error}")))
 }
 

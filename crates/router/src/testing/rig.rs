@@ -26,6 +26,7 @@ pub fn member(address: Ipv4Addr, exit: Exit, tenant: &str, networks: &[&str], na
     let attachment = |network: &&str| Attachment {
         tenant: tenant.to_owned(),
         network: (*network).to_owned(),
+        domain: (*network).to_owned(),
         names: names.iter().map(|name| (*name).to_owned()).collect(),
     };
     LinkSettings { address, gateway: PRIVATE_GATEWAY, exit, networks: networks.iter().map(attachment).collect() }

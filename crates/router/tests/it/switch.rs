@@ -75,6 +75,40 @@ fn absent_member_is_unreachable() {
 }
 
 #[test]
+fn link_joins_and_leaves_networks() {
+    let mut rig = rig();
+    let networks = |networks: &[&str]| member(address(2), Exit::Sockets, "one", networks, &["app"]).networks;
+
+    rig.router.set_networks(LINK, networks(&["front"]));
+    assert_eq!(resolve(&mut rig, "db", A), None);
+    assert!(receivers(&mut rig, 1, address(3), address(2)).is_empty());
+    assert_eq!(receivers(&mut rig, 3, address(5), address(2)), [0]);
+
+    rig.router.set_networks(LINK, Vec::new());
+    rig.opens();
+    assert!(receivers(&mut rig, 0, address(2), address(5)).is_empty());
+    assert!(rig.opens().is_empty(), "a private address is not sought outside");
+
+    rig.router.set_networks(LINK, networks(&["back"]));
+    assert_eq!(receivers(&mut rig, 1, address(3), address(2)), [0]);
+}
+
+#[test]
+fn copy_of_a_network_has_its_domain_and_only_its_own_members() {
+    let copy = |last, name| {
+        let mut settings = member(address(last), Exit::None, "one", &["back"], &[name]);
+        settings.networks[0].network = "back@copy".to_owned();
+        settings
+    };
+    let original = member(address(3), Exit::None, "one", &["back"], &["db"]);
+    let mut rig = Rig::new([copy(2, "app"), original, copy(3, "db")]);
+
+    assert_eq!(receivers(&mut rig, 0, address(2), address(3)), [2]);
+    assert!(receivers(&mut rig, 1, address(3), address(2)).is_empty());
+    assert_eq!(resolve(&mut rig, "db.back", A).unwrap(), [address(3).octets()]);
+}
+
+#[test]
 fn members_resolve_by_name_alias_network_and_address() {
     let mut rig = rig();
     for (name, last) in [("db", 3), ("DB.Back", 3), ("web", 5), ("web.front", 5), ("app", 2)] {
