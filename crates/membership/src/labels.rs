@@ -33,7 +33,7 @@ pub fn of_node(engine: &dyn Engine) -> BTreeMap<String, String> {
         (FORMAT_2, true),
         (FORMAT_3, true),
         (FORMAT_4, true),
-        (NETWORK, engine.guest_network().is_some()),
+        (NETWORK, engine.has_guest_network()),
         (NAT, engine.gateway().is_some()),
         (X86_64_V3, engine.host().is_some_and(|host| host.portable_v3().is_ok())),
         (FETCHES_FIRST, engine.host().is_some_and(|host| !host.can_watch_memory())),

@@ -1,5 +1,6 @@
 //! This node, as all services see it.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -100,6 +101,15 @@ impl LocalNode {
         self.service().machines().guard(id).await
     }
 
+    /// Locks several machines, and returns their guards in the order of their IDs.
+    pub async fn lock_machines(&self, ids: &[MachineId]) -> Vec<MachineGuard> {
+        let mut guards = Vec::new();
+        for id in BTreeSet::from_iter(ids.iter().copied()) {
+            guards.push(self.lock_machine(id).await);
+        }
+        guards
+    }
+
     /// Queues a call that changes a machine. The machine stays locked until the call returns, even if its caller is cancelled.
     pub async fn change<T: Send + 'static>(
         &self,
@@ -130,7 +140,12 @@ impl LocalNode {
 
     /// Cancels an operation that may have stopped its machine, and returns its error.
     pub async fn cancel_with<T>(&self, transition: Transition, error: OperationError) -> Result<T, OperationError> {
-        self.run_unlimited(move |_| transition.cancel()).await?;
+        self.cancel_all(vec![transition], error).await
+    }
+
+    /// Like [`Self::cancel_with`], for an operation on several machines.
+    pub async fn cancel_all<T>(&self, transitions: Vec<Transition>, error: OperationError) -> Result<T, OperationError> {
+        self.run_unlimited(move |_| transitions.into_iter().for_each(Transition::cancel)).await?;
         Err(error)
     }
 

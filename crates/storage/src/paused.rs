@@ -27,6 +27,9 @@ const DECIDED_ATTEMPTS: u32 = 5;
 const DECIDED_TIMEOUT: Duration = Duration::from_secs(5);
 const DECIDED_RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// A step of a paused machine, with its ID and its image.
+pub type MachineStep = (MachineId, ImageKey, PauseStep);
+
 /// Records, loads and copies the images of paused machines.
 pub struct PausedImages {
     local: Arc<LocalNode>,
@@ -42,7 +45,14 @@ impl PausedImages {
     /// Releases this node's claim on a paused machine that it meant to resume but does not run. If that fails,
     /// [`Self::release_abandoned`] retries.
     pub async fn release(&self, id: MachineId, image: &ImageKey) {
-        if let Err(error) = self.commit_step(id, image, PauseStep::GiveBack).await {
+        self.release_all(vec![(id, image.clone())]).await;
+    }
+
+    /// Like [`Self::release`], for the machines of a group, if there are any.
+    pub async fn release_all(&self, machines: Vec<(MachineId, ImageKey)>) {
+        let Some(id) = machines.first().map(|(id, _)| *id) else { return };
+        let steps = machines.into_iter().map(|(id, image)| (id, image, PauseStep::GiveBack)).collect();
+        if let Err(error) = self.commit_steps(steps).await {
             tracing::warn!(
                 machine = %id,
                 %error,
@@ -85,11 +95,14 @@ impl PausedImages {
     /// Commits a pause or resume step to the Raft log, retrying across leader elections. The step may have been committed even
     /// if this returns an error.
     pub async fn commit_step(&self, machine: MachineId, image: &ImageKey, step: PauseStep) -> Result<(), ClusterError> {
+        self.commit_steps(vec![(machine, image.clone(), step)]).await
+    }
+
+    /// Like [`Self::commit_step`], for the machines of a group. All steps are applied, or none.
+    pub async fn commit_steps(&self, steps: Vec<MachineStep>) -> Result<(), ClusterError> {
         let timed_out =
             ClusterError::NoAnswer { node: self.local.member()?.node(), detail: "timed out waiting for a quorum".to_owned() };
-        tokio::time::timeout(COMMIT_TIMEOUT * 2, self.commit_step_definitely(machine, image, step))
-            .await
-            .map_err(|_| timed_out)?
+        tokio::time::timeout(COMMIT_TIMEOUT * 2, self.commit_steps_definitely(steps)).await.map_err(|_| timed_out)?
     }
 
     /// Like [`Self::commit_step`], but an error guarantees that the step was not committed. Once an attempt may have reached
@@ -100,10 +113,15 @@ impl PausedImages {
         image: &ImageKey,
         step: PauseStep,
     ) -> Result<(), ClusterError> {
+        self.commit_steps_definitely(vec![(machine, image.clone(), step)]).await
+    }
+
+    /// Like [`Self::commit_step_definitely`], for the machines of a group. All steps are applied, or none.
+    pub async fn commit_steps_definitely(&self, steps: Vec<MachineStep>) -> Result<(), ClusterError> {
         let member = self.local.member()?;
         let began = Instant::now();
         let once = member.consensus.new_key();
-        let command = Command::Pause { machine, image: image.clone(), node: member.node(), step };
+        let command = Command::of_pause_steps(member.node(), steps);
         let mut is_unknown = false;
         loop {
             let answer = member.propose(Some(once.id()), command.clone()).await;
@@ -174,4 +192,22 @@ pub fn record_of(paused: &Paused) -> Result<Record, OperationError> {
         OperationError::new(api::ErrorCode::BadRequest, message, "upgrade this node")
     };
     serde_json::from_str(paused.record.expose()).map_err(newer)
+}
+
+/// Returns a paused machine and those that were paused as one group with it, in the order of their IDs.
+pub fn group_of(state: &State, id: MachineId) -> Result<Vec<(Record, Arc<Paused>)>, OperationError> {
+    let paused = entry(state, id)?;
+    let record = record_of(&paused)?;
+    let Some(group) = record.paused_with else { return Ok(vec![(record, paused)]) };
+
+    // Only the records that contain the value are parsed.
+    let text = group.to_string();
+    let mut members = Vec::new();
+    for other in state.paused.values() {
+        if other.image.tenant == paused.image.tenant && other.record.expose().contains(&text) {
+            members.push((record_of(other)?, Arc::clone(other)));
+        }
+    }
+    members.retain(|(other, _)| other.paused_with == Some(group));
+    Ok(members)
 }

@@ -111,15 +111,37 @@ impl Quotas {
 
     /// Admits the children of a fork on this node. Waits for a bounded time if tasks hold the quota.
     pub async fn admit_fork(&self, spec: &Arc<ForkSpec>) -> Result<Permit, OperationError> {
-        let Some(quotas) = self.accounts().ok().filter(|_| spec.settings.needs_quota()) else { return Ok(Permit::default()) };
+        let Some((quotas, tenant)) = self.limiting(spec) else { return Ok(Permit::default()) };
+        let each = self.amounts_of(spec).await?;
+        quotas.admit(&tenant, each, spec.count).await.map_err(|exceeded| refusal(&tenant, &exceeded))
+    }
+
+    /// Like [`Self::admit_fork`], for the machines of a group, each with a fork of its own. Admits all or none.
+    pub async fn admit_together(&self, specs: &[Arc<ForkSpec>]) -> Result<Permit, OperationError> {
+        let Some((quotas, tenant)) = specs.first().and_then(|spec| self.limiting(spec)) else { return Ok(Permit::default()) };
+
+        let mut measuring = Vec::new();
+        for spec in specs {
+            measuring.push(self.amounts_of(spec));
+        }
+        let mut total = Amounts::default();
+        for amounts in futures_util::future::join_all(measuring).await {
+            total = total + amounts?;
+        }
+        quotas.admit(&tenant, total, 1).await.map_err(|exceeded| refusal(&tenant, &exceeded))
+    }
+
+    /// Returns the accounts and the tenant of a fork, if a quota limits it.
+    fn limiting(&self, spec: &ForkSpec) -> Option<(&Arc<Accounts>, Tenant)> {
+        let quotas = self.accounts().ok().filter(|_| spec.settings.needs_quota())?;
         let tenant = self.local.service().tenant_of(spec);
         let quota = quotas.of(&tenant);
-        if !quota.limits_machines() && quota.share_percent.is_none() {
-            return Ok(Permit::default());
-        }
-        let sized = Arc::clone(spec);
-        let each = self.local.host().run_mutating(move |service| service.amounts_of(&sized)).await?;
-        quotas.admit(&tenant, each, spec.count).await.map_err(|exceeded| refusal(&tenant, &exceeded))
+        (quota.limits_machines() || quota.share_percent.is_some()).then_some((quotas, tenant))
+    }
+
+    async fn amounts_of(&self, spec: &Arc<ForkSpec>) -> Result<Amounts, OperationError> {
+        let spec = Arc::clone(spec);
+        Ok(self.local.host().run_mutating(move |service| service.amounts_of(&spec)).await?)
     }
 
     /// Checks the storage quota for a fork whose child writes to a volume. The E2B gateway makes that check for its own helpers,

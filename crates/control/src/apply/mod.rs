@@ -97,6 +97,10 @@ fn execute(state: &mut State, command: &Command) -> CommandResult {
         Command::Catalog { node, step } => catalog::step(state, *node, step),
         Command::Tenants(step) => tenants::step(&mut state.tenants, step),
         Command::Pause { machine, image, node, step } => paused::step(state, *machine, image, *node, step),
+        Command::PauseGroup { node, steps } => {
+            all_or_none(state, steps, |state, (machine, image, step)| paused::step(state, *machine, image, *node, step))
+        }
+        Command::MoveGroup { node, steps } => all_or_none(state, steps, |state, step| history::step(state, *node, step)),
         Command::Replace { old, new, proven } => {
             nodes::replace(state, *old, (*new, *proven)).inspect(|_| volumes::hand_over(state, *old, Some(*new)))
         }
@@ -133,6 +137,18 @@ fn execute(state: &mut State, command: &Command) -> CommandResult {
             Ok(CommandResponse::Done)
         }
     }
+}
+
+/// Applies the steps of a group's machines, unless one of them is refused.
+fn all_or_none<T>(state: &mut State, steps: &[T], apply_step: impl Fn(&mut State, &T) -> CommandResult) -> CommandResult {
+    let mut after = state.clone();
+    for step in steps {
+        apply_step(&mut after, step)?;
+    }
+
+    after.has_format_7_entries = true;
+    *state = after;
+    Ok(CommandResponse::Done)
 }
 
 /// Turns the state of a cluster that has lost its majority into that of a cluster without members, in which node `new` takes the

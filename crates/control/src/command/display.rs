@@ -60,6 +60,11 @@ impl fmt::Display for Command {
                 opens.iter().try_for_each(|(node, sources)| write!(f, "; {node} opens from {}", list(sources)))
             }
             Self::Pause { machine, node, step, .. } => write!(f, "paused machine {machine}, by node {node}: {step:?}"),
+            Self::PauseGroup { node, steps } => {
+                write!(f, "paused group, by node {node}:")?;
+                steps.iter().try_for_each(|(machine, _, step)| write!(f, " {machine} {step:?}"))
+            }
+            Self::MoveGroup { node, steps } => write!(f, "handovers of a group, by node {node}: {steps:?}"),
             Self::Volume { tenant, node, step } => write!(f, "volumes of {tenant}, by node {node}: {step:?}"),
             Self::History { node, step } => write!(f, "histories, by node {node}: {step:?}"),
             Self::Catalog { step: super::CatalogStep::AddJob(job, _), .. } => write!(f, "job {job} is restored"),

@@ -291,6 +291,20 @@ pub enum Command {
     Records(Tenant, Vec<crate::state::RecordChange>),
     /// Removes the cached responses of requests that cannot arrive again. Format 7.
     ForgetKeys(Vec<Key>),
+    /// Steps of a group's paused machines, of which all or none are applied. Format 7.
+    PauseGroup {
+        /// The node that takes the steps.
+        node: NodeId,
+        /// Each machine, with its image and its step.
+        steps: Vec<(MachineId, ImageKey, PauseStep)>,
+    },
+    /// Steps of the handovers of a group's machines, of which all or none are applied. Format 7.
+    MoveGroup {
+        /// The node that takes the steps.
+        node: NodeId,
+        /// The steps.
+        steps: Vec<HistoryStep>,
+    },
 }
 
 /// A change that a node makes to the [catalog](crate::catalog). Every step can be repeated.
@@ -355,6 +369,24 @@ pub enum CommandResponse {
 }
 
 impl Command {
+    /// Returns the command for steps of paused machines. That for a single step needs no newer format than the step.
+    #[must_use]
+    pub fn of_pause_steps(node: NodeId, steps: Vec<(MachineId, ImageKey, PauseStep)>) -> Self {
+        match <[_; 1]>::try_from(steps) {
+            Ok([(machine, image, step)]) => Self::Pause { machine, image, node, step },
+            Err(steps) => Self::PauseGroup { node, steps },
+        }
+    }
+
+    /// Like [`Self::of_pause_steps`], for steps of histories.
+    #[must_use]
+    pub fn of_history_steps(node: NodeId, steps: Vec<HistoryStep>) -> Self {
+        match <[_; 1]>::try_from(steps) {
+            Ok([step]) => Self::History { node, step },
+            Err(steps) => Self::MoveGroup { node, steps },
+        }
+    }
+
     /// Returns whether node `from` may propose this command. A node may report only about itself. Only the leader may propose
     /// the commands of its periodic duties, and only voters may admit or remove members.
     #[must_use]
@@ -372,6 +404,8 @@ impl Command {
             | Self::GrantCapacity { node, .. }
             | Self::ReturnCapacity { node, .. }
             | Self::Pause { node, .. }
+            | Self::PauseGroup { node, .. }
+            | Self::MoveGroup { node, .. }
             | Self::Volume { node, .. }
             | Self::History { node, .. }
             | Self::Catalog { node, .. }

@@ -8,7 +8,7 @@
 //! | 4 | checkpoints, claims, handovers | those, the byte 4, the paused machines, the volumes, and the histories |
 //! | 5 | quotas, secrets | those, the byte 5, the parts of format 4, and the tenants |
 //! | 6 | trimming, later copies of outputs, outputs of stopped tasks, restores, pools, records | those, the byte 6, the parts of format 5, those copies, the last recovery, the pools, and the records |
-//! | 7 | the removal of idempotency keys; copies and checkpoints of machines that write to volumes | those, the byte 7, the parts of format 6, and the versions of those checkpoints |
+//! | 7 | the removal of idempotency keys; copies and checkpoints of machines that write to volumes; steps of groups | those, the byte 7, the parts of format 6, and the versions of those checkpoints |
 //!
 //! A state is written in the oldest format that can hold it. It must come last in any encoding that contains one.
 

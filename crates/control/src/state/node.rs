@@ -235,6 +235,14 @@ impl Resources {
     }
 }
 
+impl std::iter::Sum for Resources {
+    fn sum<I: Iterator<Item = Self>>(parts: I) -> Self {
+        let mut total = Self::default();
+        parts.for_each(|part| total += part);
+        total
+    }
+}
+
 impl AddAssign for Resources {
     fn add_assign(&mut self, more: Self) {
         self.memory_bytes = self.memory_bytes.saturating_add(more.memory_bytes);

@@ -3,6 +3,7 @@
 use control::State;
 use control::command::{Command, CommandResponse, Refusal};
 use control::state::PauseStep::{self, Copied, GiveBack, Remove, Take};
+use control::state::format;
 use types::{Digest, MachineId};
 use uuid::Uuid;
 
@@ -41,6 +42,24 @@ fn claim_is_exclusive_and_lapses_with_its_node() {
     step(&mut cluster, 3, Take).unwrap();
     step(&mut cluster, 3, Remove).unwrap();
     assert_eq!(step(&mut cluster, 1, Take), Err(Refusal::NotPaused(machine())));
+}
+
+#[test]
+fn steps_of_a_group_are_applied_all_or_none() {
+    let mut cluster = paused_on_node_2();
+    let other = MachineId::from_uuid(Uuid::from_u128(6));
+    let add = PauseStep::Add { copies: vec![node(3)], record: String::new().into() };
+    cluster.run(Command::of_pause_steps(node(3), vec![(other, key(8), add)])).unwrap();
+    assert_eq!(cluster.state.format(), format::WITH_PAUSED);
+
+    let remove_both = || Command::of_pause_steps(node(3), vec![(other, key(8), Remove), (machine(), key(9), Remove)]);
+    assert_eq!(cluster.run(remove_both()), Err(Refusal::Taken { machine: machine(), node: node(2) }));
+    assert_eq!(cluster.state.paused.len(), 2);
+
+    step(&mut cluster, 2, GiveBack).unwrap();
+    cluster.run(remove_both()).unwrap();
+    assert!(cluster.state.paused.is_empty());
+    assert_eq!(cluster.state.format(), format::WITH_KEY_REMOVAL);
 }
 
 #[test]
