@@ -13,7 +13,7 @@ use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
 pub use api::wire::{Freeze, Guest, SourceState, Usage};
-use network::{Gateway, GuestNetwork, Link, Plug};
+use network::{Gateway, GuestNetwork, Link, Membership, Plug, Rules};
 use types::{CpuProfile, Digest, ImageId, MachineId, Tenant};
 use vm::Class;
 
@@ -44,6 +44,19 @@ pub trait Machines: Send + Sync + 'static {
         None
     }
 
+    /// Returns whether [`Self::make_link`] can succeed.
+    fn has_guest_network(&self) -> bool {
+        self.guest_network().is_some()
+    }
+
+    /// Creates a link of the guest network. A guest without `rules` has no way out.
+    ///
+    /// # Errors
+    /// [`EngineError`] of kind [`ErrorKind::NoGuestNetwork`], or if the node is out of addresses or descriptors.
+    fn make_link(&self, rules: Option<&Rules>, membership: Option<Membership>) -> Result<Plug, EngineError> {
+        Ok(self.guest_network().ok_or_else(no_guest_network)?.connect(rules, membership)?)
+    }
+
     /// Connects a machine's network interface to a link of the guest network, in place of any earlier one.
     ///
     /// # Errors
@@ -63,6 +76,14 @@ pub trait Machines: Send + Sync + 'static {
     /// [`EngineError`] of kind [`ErrorKind::UnknownMachine`] or [`ErrorKind::Ended`].
     fn set_running(&self, _machine: MachineId, _is_to_run: bool) -> Result<(), EngineError> {
         Err(no_guests())
+    }
+
+    /// Pauses the vCPUs of a machine that will run on after its next freeze, until [`Self::set_running`] resumes them.
+    ///
+    /// # Errors
+    /// As [`Self::set_running`].
+    fn interrupt(&self, machine: MachineId) -> Result<(), EngineError> {
+        self.set_running(machine, false)
     }
 
     /// Forks one child of `image` for each ID, concurrently. Results are in the order of the IDs.

@@ -272,7 +272,7 @@ impl Registry {
         self.lock().machines.values().filter(has_name).cloned().collect()
     }
 
-    /// Returns the machines on private networks that run, or are just leaving their workers.
+    /// Returns the machines with private addresses that run, or are just leaving their workers.
     #[must_use]
     pub(crate) fn members(&self) -> Vec<Machine> {
         let is_member = |machine: &&Machine| machine.private_address.is_some() && (machine.is_live() || machine.is_leaving());

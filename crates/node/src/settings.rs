@@ -6,12 +6,14 @@ use std::path::{Component, Path};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::rules::NAME_LABEL;
+use api::NetworkName;
+use api::rules::{NAME_LABEL, SERVICE_LABEL};
 use api::wire::{Egress, History, Inheritance, Lifecycle, NetworkJoin, Purpose, RateLimits, Terms, VolumeMount};
 use parking_lot::Mutex;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use types::volume::{MOUNTS_MAX, PATH_BYTES_MAX};
 use types::{Digest, FullName, MachineId, Name, Secret, Tenant};
+use uuid::Uuid;
 use vm::Class;
 use vm::class::Devices;
 use vm::disk::Volume;
@@ -19,7 +21,7 @@ use vm::disk::Volume;
 use super::error::NodeError;
 use super::lifecycle::{Step, transition};
 use super::published::Ports;
-use network::Rules;
+use network::{Plug, Rules};
 
 /// Maximum number of labels per machine, and their maximum total size.
 const LABELS_MAX: usize = 64;
@@ -50,6 +52,10 @@ pub struct MachineSettings {
     pub(crate) private_addresses: Arc<Mutex<Vec<Ipv4Addr>>>,
     /// The caller's reservation of those networks. It lasts as long as the fork, even if the caller is cancelled.
     pub reservation: Option<Arc<dyn std::any::Any + Send + Sync>>,
+    /// The link of the only child, if it was created in advance.
+    pub(crate) plug: Arc<Mutex<Option<Plug>>>,
+    /// The machine that the only child is a copy of.
+    pub(crate) original: Option<Namesake>,
     /// The ID of the only child, if it has to be known in advance.
     pub(crate) id: Option<MachineId>,
     /// The paused machine that this fork resumes, if any.
@@ -62,6 +68,25 @@ pub struct MachineSettings {
     pub inheritance: Option<Arc<Inheritance>>,
     /// Whether the child replaces a machine, in a rollback or a move.
     pub is_replacement: bool,
+}
+
+/// The machine after which a guest is named on its private networks: itself, or the original of a group's copy.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Namesake {
+    /// Its ID, which determines the host name.
+    pub id: MachineId,
+    /// Its name.
+    pub name: Option<Name>,
+}
+
+impl Namesake {
+    /// Returns the name by which groups list a member with these terms.
+    #[must_use]
+    pub fn service(&self, terms: &Terms) -> String {
+        let label = || terms.labels.get(SERVICE_LABEL).cloned();
+        let alias = || terms.networks.iter().flat_map(|join| &join.aliases).next().cloned();
+        self.name.as_ref().map(ToString::to_string).or_else(label).or_else(alias).unwrap_or_else(|| self.id.to_string())
+    }
 }
 
 /// The metadata that a machine keeps across a pause. The cluster stores it as JSON, so new fields need defaults.
@@ -95,9 +120,15 @@ pub struct Record {
     pub vcpus: u8,
     /// Whether the machine has a way out into the guest network.
     pub is_connected: bool,
-    /// The machine's address on the private networks of `terms`.
+    /// The machine's address on the private networks of `terms`. It keeps that when it leaves them all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub private_address: Option<Ipv4Addr>,
+    /// The machine that this one is a copy of, if it was copied with its group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub original: Option<Namesake>,
+    /// A value that the machines share that were paused as one group, and resume as one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub paused_with: Option<Uuid>,
     /// The allow and deny lists that a machine without a network has inherited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offline_egress: Option<Egress>,
@@ -113,6 +144,14 @@ pub struct Record {
     /// The versions of the volumes that the machine writes to, at its move, pause or checkpoint, by their names in `terms`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub written_versions: BTreeMap<String, Digest>,
+}
+
+impl Record {
+    /// Returns the machine after which this one is named.
+    #[must_use]
+    pub fn namesake(&self) -> Namesake {
+        self.original.clone().unwrap_or_else(|| Namesake { id: self.id, name: self.name.clone() })
+    }
 }
 
 // With `remote = "Self"`, the derived code is in inherent functions, which these two implementations call.
@@ -170,6 +209,8 @@ impl MachineSettings {
             written_volumes: Vec::new(),
             private_addresses: Arc::default(),
             reservation: None,
+            plug: Arc::default(),
+            original: None,
             id: None,
             was: None,
             name: None,
@@ -208,10 +249,9 @@ impl MachineSettings {
         self.private_addresses = Arc::new(Mutex::new(addresses));
     }
 
-    /// Returns the paused or moving machine that the fork continues.
-    #[must_use]
-    pub fn continued(&self) -> Option<&Record> {
-        self.was.as_deref()
+    /// Returns whether the machines have private addresses. Only valid before their fork, which takes the addresses.
+    pub(crate) fn is_member(&self) -> bool {
+        !self.terms.networks.is_empty() || !self.private_addresses.lock().is_empty()
     }
 
     /// Checks that `count` machines can have these volumes.
@@ -230,8 +270,20 @@ impl MachineSettings {
     /// # Errors
     /// As [`MachineSettings::new`].
     pub fn for_resume(record: Record) -> Result<Self, NodeError> {
-        let settings = Self::new(record.terms.clone())?;
+        let mut settings = Self::new(record.terms.clone())?;
+        settings.set_private_addresses(Vec::from_iter(record.private_address));
+        settings.original.clone_from(&record.original);
         Ok(Self { id: Some(record.id), name: record.name.clone(), was: Some(Arc::new(record)), ..settings })
+    }
+
+    /// Returns the settings for machine `id`, a copy of a group's member. It has the address and the names of its original.
+    ///
+    /// # Errors
+    /// As [`MachineSettings::new`].
+    pub fn for_copy(id: MachineId, original: Namesake, address: Ipv4Addr, terms: Terms) -> Result<Self, NodeError> {
+        let mut settings = Self::new(terms)?;
+        settings.set_private_addresses(vec![address]);
+        Ok(Self { id: Some(id), original: Some(original), ..settings })
     }
 
     /// Returns the settings for continuing a machine from another node, which has this much of its lifetime left.
@@ -315,7 +367,11 @@ pub(crate) fn depth_of(path: &str) -> usize {
     Path::new(path).components().count()
 }
 
-fn check_networks(joins: &[NetworkJoin]) -> Result<(), NodeError> {
+/// Validates the private networks of one machine.
+///
+/// # Errors
+/// [`NodeError`] that names the invalid network.
+pub fn check_networks(joins: &[NetworkJoin]) -> Result<(), NodeError> {
     const RESERVED_ALIASES: [&str; 2] = ["localhost", network::LOOPBACK_NAME];
 
     let is_alias = |alias: &String| {
@@ -339,7 +395,7 @@ fn check_networks(joins: &[NetworkJoin]) -> Result<(), NodeError> {
         } else if join.aliases.iter().any(|alias| RESERVED_ALIASES.iter().any(|name| alias.eq_ignore_ascii_case(name))) {
             ("an alias is the name of a loopback", "choose another alias")
         } else {
-            FullName::parse(&join.name)?;
+            NetworkName::parse_of(&join.name, &Tenant::default())?;
             continue;
         };
         return Err(NodeError::Join { given: format!("{:.200}", join.name.escape_debug().to_string()), why, remedy });

@@ -44,6 +44,8 @@ pub enum Guard {
     Holds = 1 << 16,
     /// A collection of the bucket announces the records that it drops, so that nodes stop relying on them.
     GarbageList = 1 << 17,
+    /// All members of a group are stopped before the first of them is captured for a branch or a snapshot.
+    CommonPause = 1 << 18,
 }
 
 impl Guard {

@@ -13,9 +13,10 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use agent::compare::CompareRequest;
 use agent::protocol::{
-    Exec, FromAgent, Identity, Outcome, Phase, REVISION_COMPARE, REVISION_STREAMING, STEPS_MAX, Step, TEXT_MAX, ToAgent,
+    Exec, FromAgent, Identity, MEMBER_CONNECTIONS, Outcome, Phase, REVISION_COMPARE, REVISION_STREAMING, STEPS_MAX, Step,
+    TEXT_MAX, ToAgent,
 };
-use network::Link;
+use network::{GuestId, Link};
 use serde::{Deserialize, Serialize};
 use types::{Guard, MachineId};
 
@@ -43,6 +44,21 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(20);
 
 /// Opens another stream to the same agent; `None` if the machine has exited.
 pub type Reconnect<'a> = &'a dyn Fn() -> Option<UnixStream>;
+
+/// The machine that gets an identity.
+#[derive(Clone, Copy, Debug)]
+pub struct Subject {
+    /// Its ID.
+    pub id: MachineId,
+    /// The ID that determines its hostname. The copy of a group's member keeps that of its original.
+    pub namesake: MachineId,
+}
+
+impl From<MachineId> for Subject {
+    fn from(id: MachineId) -> Self {
+        Self { id, namesake: id }
+    }
+}
 
 /// Result of giving a child its identity: timings, addresses and hostname.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,8 +109,8 @@ impl Identified {
         if client.phase() != Phase::Gated || client.revision()? < REVISION_STREAMING {
             return Ok(None);
         }
-        client.send_all(&[identity_message(id, link, &skipped_steps())])?;
-        let readiness = receive_report(&mut client, id, link, Instant::now())?;
+        client.send_all(&[identity_message(id.into(), link, &skipped_steps())])?;
+        let readiness = receive_report(&mut client, id.into(), link, Instant::now())?;
         if warms_up {
             // The first run copies the pages that a command writes, and the second those that the guest's allocators then move on to.
             for _ in 0..2 {
@@ -131,15 +147,15 @@ impl Identified {
         let mut without = skipped_steps();
         without.extend(unneeded_steps.iter().map(|step| (*step).to_owned()));
 
-        let update = identity_message(self.id, link, &without);
+        let update = identity_message(self.id.into(), link, &without);
         let mut updated = if is_new_link {
             self.client.send_all(&[update])?;
-            let updated = receive_report(&mut self.client, self.id, link, since)?;
+            let updated = receive_report(&mut self.client, self.id.into(), link, since)?;
             self.client.send_all(&[ToAgent::Go])?;
             updated
         } else {
             self.client.send_all(&[update, ToAgent::Go])?;
-            receive_report(&mut self.client, self.id, link, since)?
+            receive_report(&mut self.client, self.id.into(), link, since)?
         };
         match self.client.next_message()? {
             FromAgent::Done => {}
@@ -191,7 +207,28 @@ pub fn assign(
     if left.is_zero() {
         return Err(AgentError::Timeout { deadline: all });
     }
-    send_identity(greet(stream, reconnect, left)?, id, link, &skipped_steps(), fork.since)
+    send_identity(greet(stream, reconnect, left)?, id.into(), link, &skipped_steps(), fork.since)
+}
+
+/// Like [`assign`], for the copy of a group's member. It keeps its hostname, its address and its connections to other members.
+///
+/// # Errors
+/// As for [`assign`].
+pub fn assign_copy(
+    stream: UnixStream,
+    reconnect: Reconnect<'_>,
+    subject: Subject,
+    link: Option<Link>,
+    since: Instant,
+) -> Result<Readiness, AgentError> {
+    let mut without = skipped_steps();
+    without.extend(["hostname", MEMBER_CONNECTIONS].map(str::to_owned));
+
+    // Only a new tap needs the step, which makes the guest forget the MAC address of its gateway.
+    if !matches!(link.and_then(|link| link.guest), Some(GuestId::Tap(_))) {
+        without.push("addresses".to_owned());
+    }
+    send_identity(greet(stream, reconnect, TIMEOUT)?, subject, link, &without, since)
 }
 
 /// Gives a running machine the identity of the one that it replaces. If it keeps its link, it also keeps its connections.
@@ -201,7 +238,7 @@ pub fn assign(
 pub fn reassign(
     stream: UnixStream,
     reconnect: Reconnect<'_>,
-    id: MachineId,
+    subject: Subject,
     link: Option<Link>,
     is_new_link: bool,
     since: Instant,
@@ -210,19 +247,28 @@ pub fn reassign(
     if !is_new_link {
         without.extend(NETWORK_STEPS.map(str::to_owned));
     }
-    send_identity(greet(stream, reconnect, TIMEOUT)?, id, link, &without, since)
+    send_identity(greet(stream, reconnect, TIMEOUT)?, subject, link, &without, since)
 }
 
 /// Sets the guest's clock and IP address after a resume. Errors in the guest do not make the resume fail.
 #[must_use]
-pub fn resume(stream: UnixStream, reconnect: Reconnect<'_>, id: MachineId, link: Option<Link>, since: Instant) -> Readiness {
-    let without = NOT_ON_RESUME.map(str::to_owned);
-    let result = greet(stream, reconnect, RESUME_TIMEOUT).and_then(|client| send_identity(client, id, link, &without, since));
+pub fn resume(stream: UnixStream, reconnect: Reconnect<'_>, subject: Subject, link: Option<Link>, since: Instant) -> Readiness {
+    let result = greet(stream, reconnect, RESUME_TIMEOUT).and_then(|client| update(client, subject, link, since));
     result.unwrap_or_else(|error| {
-        tracing::warn!(machine = %id, %error, "resumed without setting its clock and address");
+        tracing::warn!(machine = %subject.id, %error, "resumed without setting its clock and address");
         let steps = vec![Step { name: "clock".to_owned(), took_us: 0, outcome: Outcome::Skipped(format!("failed: {error}")) }];
-        Readiness { after: since.elapsed(), link, was_gated: false, hostname: hostname(id), steps }
+        Readiness { after: since.elapsed(), link, was_gated: false, hostname: hostname(subject.namesake), steps }
     })
+}
+
+/// Sets the clock and the IP address of a guest that has its identity, and resets the connections that its new link cuts off.
+pub(crate) fn update(
+    client: BlockingClient,
+    subject: Subject,
+    link: Option<Link>,
+    since: Instant,
+) -> Result<Readiness, AgentError> {
+    send_identity(client, subject, link, &NOT_ON_RESUME.map(str::to_owned), since)
 }
 
 /// Stops the processes of a child that exists only so that its files can be read. It gets no identity.
@@ -256,13 +302,13 @@ pub(crate) fn greet(stream: UnixStream, reconnect: Reconnect<'_>, timeout: Durat
 
 fn send_identity(
     mut client: BlockingClient,
-    id: MachineId,
+    subject: Subject,
     link: Option<Link>,
     without: &[String],
     since: Instant,
 ) -> Result<Readiness, AgentError> {
-    client.send_all(&[identity_message(id, link, without)])?;
-    let readiness = receive_report(&mut client, id, link, since)?;
+    client.send_all(&[identity_message(subject, link, without)])?;
+    let readiness = receive_report(&mut client, subject, link, since)?;
     if readiness.was_gated {
         client.request_done(&ToAgent::Go)?;
     }
@@ -270,12 +316,12 @@ fn send_identity(
 }
 
 /// Returns a machine's identity, with a new seed and the current time.
-fn identity_message(id: MachineId, link: Option<Link>, without: &[String]) -> ToAgent {
+fn identity_message(subject: Subject, link: Option<Link>, without: &[String]) -> ToAgent {
     let seed = crate::random::bytes();
     let now = identity::clock::wall().duration_since(UNIX_EPOCH).unwrap_or_default();
     ToAgent::Identity(Identity {
-        id,
-        hostname: hostname(id),
+        id: subject.id,
+        hostname: hostname(subject.namesake),
         seed,
         unix_ns: u64::try_from(now.as_nanos()).unwrap_or(u64::MAX),
         address: link.map(Link::interface),
@@ -286,7 +332,7 @@ fn identity_message(id: MachineId, link: Option<Link>, without: &[String]) -> To
 /// Waits for the response to an identity.
 fn receive_report(
     client: &mut BlockingClient,
-    id: MachineId,
+    subject: Subject,
     link: Option<Link>,
     since: Instant,
 ) -> Result<Readiness, AgentError> {
@@ -295,7 +341,7 @@ fn receive_report(
         FromAgent::Ready(steps) => validate_steps(steps, was_gated)?,
         other => return Err(unexpected(&other)),
     };
-    Ok(Readiness { after: since.elapsed(), link, was_gated, hostname: hostname(id), steps })
+    Ok(Readiness { after: since.elapsed(), link, was_gated, hostname: hostname(subject.namesake), steps })
 }
 
 /// Returns the identity steps that children skip: none, except in tests that show why each step is needed.
@@ -377,10 +423,10 @@ mod tests {
     #[test]
     fn a_resume_does_not_reseed_and_survives_any_agent() {
         let (stream, agent) = failing_agent(Phase::Running, "rng");
-        assert!(matches!(resume(stream, &|| None, id(), None, Instant::now()).steps[0].outcome, Outcome::Skipped(_)));
+        assert!(matches!(resume(stream, &|| None, id().into(), None, Instant::now()).steps[0].outcome, Outcome::Skipped(_)));
         assert!(agent.join().unwrap().contains(&"main".to_owned()));
         let (stream, _) = UnixStream::pair().unwrap();
-        let steps = resume(stream, &|| None, id(), None, Instant::now()).steps;
+        let steps = resume(stream, &|| None, id().into(), None, Instant::now()).steps;
         assert!(matches!(&steps[0].outcome, Outcome::Skipped(why) if why.contains("no agent")), "{steps:?}");
     }
 

@@ -232,6 +232,10 @@ impl Machines for KvmEngine {
         self.running(machine)?.jailed.set_running(is_to_run).map_err(pool_error)
     }
 
+    fn interrupt(&self, machine: MachineId) -> Result<(), EngineError> {
+        self.running(machine)?.jailed.interrupt().map_err(pool_error)
+    }
+
     fn fork(&self, image: ImageId, ids: &[MachineId], options: ForkOptions<'_>) -> Vec<Result<Forked, EngineError>> {
         let (known, base) = match self.open_for_fork(image, ids.len(), options.reserved) {
             Ok(opened) => opened,

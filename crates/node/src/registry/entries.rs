@@ -13,7 +13,7 @@ use crate::clock::unix_ms;
 use crate::engine::{Ended, Forked, Guest, ImageFacts};
 use crate::guest::identity::Readiness;
 use crate::published::Published;
-use crate::settings::Record;
+use crate::settings::{Namesake, Record};
 
 /// A running or ended machine on this node.
 #[derive(Clone, Debug)]
@@ -42,8 +42,10 @@ pub struct Machine {
     pub terms: Arc<Terms>,
     /// The allow and deny lists that a machine without a network has inherited. They apply to its connected branches.
     pub offline_egress: Option<Egress>,
-    /// The machine's address on the private networks of its terms.
+    /// The machine's address on the private networks of its terms. It keeps that when it leaves them all.
     pub private_address: Option<Ipv4Addr>,
+    /// The machine that this one is a copy of, if it was copied with its group.
+    pub original: Option<Namesake>,
     /// The volumes that the machine has mounted or inherited.
     pub volumes: Arc<[api::wire::VolumeMount]>,
     /// Exclusive while volumes are attached or detached, and shared during a freeze. So no image has half of a mount.
@@ -114,6 +116,8 @@ impl Machine {
             is_connected: self.is_connected(),
             offline_egress: self.offline_egress.clone(),
             private_address: self.private_address,
+            original: self.original.clone(),
+            paused_with: None,
             history: None,
             saved_bytes: None,
             is_held: false,

@@ -22,6 +22,7 @@ fn machine(id: MachineId) -> Machine {
         limit_bytes: None,
         offline_egress: None,
         private_address: None,
+        original: None,
         claim_bytes: 1 << 20,
         purpose: Purpose::User,
         name: None,

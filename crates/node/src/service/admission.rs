@@ -59,6 +59,19 @@ impl Service {
         self.machines.check_room("the snapshot", self.machines.changed_bytes(id))
     }
 
+    /// Checks that captures of these machines fit within the memory limit, with this many children on this node.
+    ///
+    /// # Errors
+    /// [`NodeError::Engine`] of kind [`ErrorKind::Exhausted`] if they do not fit.
+    pub fn admit_captures(&self, ids: &[MachineId], children: u64) -> Result<(), NodeError> {
+        if self.machines.memory_use().limit_bytes.is_none() {
+            return Ok(());
+        }
+        let image_bytes: u64 = ids.iter().map(|id| self.machines.changed_bytes(*id)).sum();
+        self.machines
+            .check_room("the copy of the group", image_bytes.saturating_add(children.saturating_mul(MACHINE_BYTES_MIN)))
+    }
+
     /// Checks that the node is within its memory limit before it loads a saved image, whose memory is read on demand.
     ///
     /// # Errors

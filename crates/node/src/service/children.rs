@@ -18,7 +18,7 @@ use crate::engine::{Ended, EngineError, ErrorKind, ForkOptions, ForkTimes, Forke
 use crate::error::NodeError;
 use crate::guest::blocking::BlockingClient;
 use crate::guest::guest_error;
-use crate::guest::identity::{self, Fork, Identified};
+use crate::guest::identity::{self, Fork, Identified, Subject};
 use crate::history;
 use crate::metrics;
 use crate::published::{Ports, Published};
@@ -42,7 +42,7 @@ impl Machines {
         let has_agent = image.facts.class.devices() != Devices::None;
         let has_interface = matches!(image.facts.class.devices(), Devices::Linux { network: true, .. });
         // Rules alone connect a machine where that is possible, but open no way out of an internal network.
-        let is_member = !spec.settings.networks().is_empty();
+        let is_member = spec.settings.is_member();
         let follows_rules = spec.settings.rules.is_some() && has_interface && self.engine.gateway().is_some();
         let is_connected = spec.network || follows_rules && !is_member;
         let rules = is_connected.then(|| spec.settings.rules.clone().unwrap_or_default());
@@ -235,6 +235,7 @@ impl Machines {
             terms: Arc::clone(&spec.settings.terms),
             offline_egress: was.map_or(inherited_egress, |was| was.offline_egress.clone()),
             private_address: spec.settings.private_addresses.lock().pop(),
+            original: spec.settings.original.clone(),
             volumes: inherited.chain(opened).map(Into::into).collect(),
             mounting: Arc::default(),
             secret: was.map_or_else(generate_secret, |was| was.secret.clone()),
@@ -273,17 +274,27 @@ impl Machines {
     ) -> Vec<MachineId> {
         let result = in_parallel(&ids, |id| {
             self.mount_volumes(*id, &settings.volumes)?;
-            let link = self.connect_network(*id, network)?;
+            let prepared = settings.plug.lock().take();
+            let link = match prepared {
+                Some(plug) => Some(self.plug(*id, plug, network)?),
+                None => self.connect_network(*id, network)?,
+            };
             let stream = self.engine.connect(*id)?;
             let reconnect = || self.engine.connect(*id).ok();
             if settings.is_inspection() {
                 return identity::stop(stream, &reconnect, *id, fork.since)
                     .map_err(|error| guest_error("reading files", &error, &[]));
             }
+
+            let subject = Subject { id: *id, namesake: settings.original.as_ref().map_or(*id, |original| original.id) };
             if settings.was.is_some() {
-                return Ok(identity::resume(stream, &reconnect, *id, link, fork.since));
+                return Ok(identity::resume(stream, &reconnect, subject, link, fork.since));
             }
-            identity::assign(stream, &reconnect, *id, link, fork).map_err(|error| {
+            let assigned = match settings.original {
+                Some(_) => identity::assign_copy(stream, &reconnect, subject, link, fork.since),
+                None => identity::assign(stream, &reconnect, *id, link, fork),
+            };
+            assigned.map_err(|error| {
                 let (console, _) = self.engine.console(*id).unwrap_or_default();
                 guest_error(&format!("setting the identity of machine {id}"), &error, &console)
             })

@@ -85,7 +85,7 @@ pub fn remote_fork_timeout(children: u64) -> Duration {
 
 impl ForkSpec {
     fn needs_interface(&self) -> bool {
-        self.network || !self.settings.networks().is_empty()
+        self.network || self.settings.is_member()
     }
 }
 
@@ -105,7 +105,7 @@ impl Service {
         let began = Instant::now();
         check_numbers(spec)?;
         // Check that the guest network is available before freezing or forking anything.
-        if spec.needs_interface() && self.engine.guest_network().is_none() {
+        if spec.needs_interface() && !self.engine.has_guest_network() {
             return Err(no_guest_network().into());
         }
         if spec.network && spec.settings.rules.is_some() && self.engine.gateway().is_none() {
@@ -141,6 +141,13 @@ impl Service {
             .unwrap_or_else(|error| tracing::warn!(%error, "cannot remove an unneeded image"));
     }
 
+    /// Freezes a machine into an image whose children are its branches.
+    pub(super) fn freeze_branch(&self, id: MachineId) -> Result<(Image, Freeze), NodeError> {
+        let (facts, freeze) = self.machines.freeze(id)?;
+        let inheritance = self.machines.inheritance(id, facts.id);
+        Ok((self.images.register(Image { inheritance, ..Image::new(facts, Origin::Machine(id), None) }), freeze))
+    }
+
     pub(super) fn origin_of(&self, spec: &ForkSpec) -> Result<(Image, Option<Freeze>), NodeError> {
         let tenant = || spec.tenant.clone().unwrap_or_default();
         match &spec.from {
@@ -150,12 +157,7 @@ impl Service {
             }
             ForkFrom::Image(given) => Ok((self.images.find(given, spec.tenant.as_ref())?, None)),
             ForkFrom::Template(name) => Ok((self.images.template_image(name)?, None)),
-            ForkFrom::Machine(id) => {
-                let id = *id;
-                let (facts, freeze) = self.machines.freeze(id)?;
-                let inheritance = self.machines.inheritance(id, facts.id);
-                Ok((self.images.register(Image { inheritance, ..Image::new(facts, Origin::Machine(id), None) }), Some(freeze)))
-            }
+            ForkFrom::Machine(id) => self.freeze_branch(*id).map(|(image, freeze)| (image, Some(freeze))),
             ForkFrom::Remote { image, holders } => {
                 self.network()?;
                 if holders.is_empty() || holders.len() > HOLDERS_MAX {

@@ -15,7 +15,7 @@ use super::machines::Machines;
 use super::{OnDrop, Service};
 use crate::engine::{EngineError, ErrorKind};
 use crate::error::NodeError;
-use crate::guest::identity;
+use crate::guest::identity::{self, Subject};
 use crate::history::{Ancestor, Merged, difference, origin, sum, union, with_event, with_merge};
 use crate::lifecycle::{Step, transition};
 use crate::published::{Ports, Published};
@@ -250,6 +250,7 @@ impl Service {
             terms.egress.clone_from(&old.terms.egress);
             terms.networks.clone_from(&old.terms.networks);
             machine.private_address = old.private_address;
+            machine.original.clone_from(&old.original);
             (terms.lifetime_ms, terms.at_end) = (old.terms.lifetime_ms, old.terms.at_end);
             (machine.secret, machine.parent) = (old.secret.clone(), old.parent);
             machine.published = live.map(|live| Arc::clone(&live.published)).unwrap_or_default();
@@ -279,8 +280,9 @@ impl Service {
                 machines.install_authority_early(id, rules);
             }
 
+            let subject = Subject { id, namesake: old.namesake().id };
             let assign = |stream| {
-                let assigned = identity::reassign(stream, &|| self.engine.connect(id).ok(), id, link, is_new_link, began);
+                let assigned = identity::reassign(stream, &|| self.engine.connect(id).ok(), subject, link, is_new_link, began);
                 assigned.map_err(|error| crate::guest::guest_error("setting the identity", &error, &[]))
             };
             match self.engine.connect(id).and_then(assign) {

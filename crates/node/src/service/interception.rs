@@ -61,7 +61,7 @@ impl Machines {
         });
     }
 
-    fn greet_agent(&self, id: MachineId, timeout: Duration) -> Result<BlockingClient, AgentError> {
+    pub(super) fn greet_agent(&self, id: MachineId, timeout: Duration) -> Result<BlockingClient, AgentError> {
         greet(self.engine.connect(id).map_err(|_| AgentError::Gone)?, &|| self.engine.connect(id).ok(), timeout)
     }
 }

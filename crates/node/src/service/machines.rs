@@ -249,7 +249,7 @@ impl Machines {
         self.registry.guard(id).await
     }
 
-    /// Returns the machines on private networks that run, or are just leaving their workers.
+    /// Returns the machines with private addresses that run, or are just leaving their workers.
     #[must_use]
     pub fn members(&self) -> Vec<Machine> {
         self.registry.members()

@@ -9,6 +9,8 @@
 //! | [`damage`] | saved images whose files are corrupt |
 //! | [`machines`], [`children`] | existing machines; forking children of an image |
 //! | [`fork`], [`remote`] | fork, here and for other nodes |
+//! | `captures` | freezing the machines of a group at one instant |
+//! | `links` | the guest network, and private networks |
 //! | `history` | histories, and one machine taking over the ID of another |
 //! | [`memory`] | the limit on the memory of machines and images |
 //! | [`pause`] | saving machines to disk: pause and snapshot |
@@ -21,6 +23,7 @@
 
 mod admission;
 mod attachments;
+mod captures;
 pub mod children;
 pub mod cluster;
 pub mod damage;
@@ -53,6 +56,7 @@ use super::metrics;
 use super::network::Network;
 use super::registry::{Counts, Registry};
 pub use api::rules::COUNT_MAX;
+pub use captures::{Capture, Interruption};
 pub use fork::{ForkFrom, ForkReport, ForkSpec, remote_fork_timeout};
 pub use images::{Building, HeldImage, HostImages, ImageView, Images};
 pub use machines::{Killed, MachineView, Machines};

@@ -12,7 +12,7 @@ use crate::engine::Freeze;
 use crate::error::NodeError;
 use crate::network::Network;
 use crate::peers::HOLDERS_MAX;
-use crate::registry::Origin;
+use crate::registry::{Image, Origin};
 
 /// An image that this node offers to another node, which will fork children from it.
 #[derive(Clone, Debug)]
@@ -49,30 +49,28 @@ impl Service {
         let (image, freeze) = self.origin_of(spec)?;
         self.images.mark_used(image.facts.id);
         let is_new_image = spec.from.makes_an_image();
-        let ready = || -> Result<(Vec<SocketAddr>, Digest, ImageView), NodeError> {
-            check_image(&image, spec)?;
-            let advertised = self.network()?.advertised()?;
-            if allows_provisional
-                && is_new_image
-                && let Some(digest) = self.engine.provisional_digest(image.facts.id)?
-            {
-                self.images.registry.offered_image(image.facts.id, digest);
-                return Ok((advertised.into_iter().take(HOLDERS_MAX).collect(), digest, self.images.view(image.clone())));
-            }
-
-            let digest = self.images.digest_of(image.facts.id)?;
-            let view = self.images.view(image.clone());
-            Ok((holders(advertised, &view), digest, view))
-        };
-        match ready() {
-            Ok((holders, digest, view)) => Ok(Offer { view, digest, holders, freeze, began, is_new_image }),
-            Err(error) => {
-                if is_new_image {
-                    self.discard_image(&image);
-                }
-                Err(error)
-            }
+        let offered = check_image(&image, spec).and_then(|()| self.offer_image(&image, is_new_image, allows_provisional));
+        if offered.is_err() && is_new_image {
+            self.discard_image(&image);
         }
+        Ok(Offer { freeze, began, ..offered? })
+    }
+
+    pub(super) fn offer_image(&self, image: &Image, is_new_image: bool, allows_provisional: bool) -> Result<Offer, NodeError> {
+        let began = Instant::now();
+        let advertised = self.network()?.advertised()?;
+        if allows_provisional
+            && is_new_image
+            && let Some(digest) = self.engine.provisional_digest(image.facts.id)?
+        {
+            self.images.registry.offered_image(image.facts.id, digest);
+            let holders = advertised.into_iter().take(HOLDERS_MAX).collect();
+            return Ok(Offer { view: self.images.view(image.clone()), digest, holders, freeze: None, began, is_new_image });
+        }
+
+        let digest = self.images.digest_of(image.facts.id)?;
+        let view = self.images.view(image.clone());
+        Ok(Offer { holders: holders(advertised, &view), view, digest, freeze: None, began, is_new_image })
     }
 
     /// Records that a member of the cluster has forked children from an offer. Does not block.

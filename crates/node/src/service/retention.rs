@@ -72,6 +72,11 @@ impl Images {
         }
     }
 
+    /// Records that all children of a branch have been started on this node.
+    pub(super) fn record_branch(&self, image: ImageId) {
+        self.add_leftover(image, LeftBy::Branch);
+    }
+
     /// Records that an image has been saved under a name.
     pub(super) fn record_saved(&self, image: ImageId, name: &FullName) {
         if Kind::of(&name.name) == Kind::Checkpoint {

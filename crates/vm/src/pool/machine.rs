@@ -291,6 +291,14 @@ impl Jailed {
         self.request_done(if is_to_run { &ToWorker::Resume } else { &ToWorker::Pause }, &[])
     }
 
+    /// Pauses the machine for a moment, until [`Jailed::set_running`] resumes it. A freeze treats it as a running machine.
+    ///
+    /// # Errors
+    /// If the machine stops or the worker times out.
+    pub fn interrupt(&self) -> Result<(), PoolError> {
+        self.request_done(&ToWorker::Pause, &[])
+    }
+
     /// Pauses the machine and its clocks, until [`Jailed::set_running`] resumes it. Make no other request in between.
     ///
     /// # Errors
