@@ -4,6 +4,8 @@
 //! |---|---|
 //! | a build, a snapshot or one of their tags | all names of the image |
 //! | a machine | its checkpoints, and the volumes that it writes to |
+//! | a machine that was paused with its group | the other machines of that group |
+//! | the record of a group's snapshot | its templates |
 //! | a paused machine or a checkpoint | the bases of its diffs, its networks, the tenant's claims, and its guest's CA |
 //! | a secret | that CA |
 
@@ -14,6 +16,7 @@ use api::rules::machine_name;
 use api::wire::{BackupProblem, History};
 use control::catalog;
 use machines::checkpoints::decode_record;
+use machines::groups::templates_of_snapshot;
 use machines::networks::record_key;
 use node::settings::{Record as MachineRecord, generate_secret};
 use storage::import::VolumeRecord;
@@ -52,6 +55,8 @@ struct Needs {
     volumes: HashSet<String>,
     /// Keys of the records of private networks.
     networks: HashSet<(Tenant, String)>,
+    /// The templates of groups' snapshots.
+    templates: HashSet<FullName>,
     authorities: HashSet<Tenant>,
     claims: HashSet<Tenant>,
 }
@@ -80,10 +85,13 @@ impl Filter<'_> {
         let mut needs = Needs::default();
         if !self.only.is_empty() {
             let is_named = |kind: Kind, name: &str| named.contains(&(kind, name.to_owned()));
-            for object in objects.iter().filter(|object| is_named(object.item.kind, &object.item.name)) {
+            let has_name = |object: &Object| is_named(object.item.kind, &object.item.name);
+            let groups: HashSet<Uuid> = objects.iter().filter(|object| has_name(object)).filter_map(group_of).collect();
+            let is_chosen = |object: &Object| has_name(object) || group_of(object).is_some_and(|group| groups.contains(&group));
+            for object in objects.iter().filter(|object| is_chosen(object)) {
                 needs.add(object);
             }
-            objects.retain(|object| is_named(object.item.kind, &object.item.name) || needs.includes(object));
+            objects.retain(|object| is_chosen(object) || needs.includes(object));
 
             // Format 1 does not say whose checkpoint is missing.
             let has_machine = objects.iter().any(|object| object.item.kind == Kind::Paused);
@@ -156,6 +164,10 @@ impl Needs {
                 self.authorities.insert(tenant.clone());
                 return;
             }
+            Record::Value(key, value) => {
+                self.templates.extend(templates_of_snapshot(tenant, key, value.expose()));
+                return;
+            }
             Record::Paused(_, text) => {
                 let Ok(record) = serde_json::from_str::<MachineRecord>(text.expose()) else { return };
                 let written = record.written_versions.keys().filter_map(|name| FullName::parse_of(name, tenant).ok());
@@ -186,7 +198,10 @@ impl Needs {
         let has_image = item.images.first().is_some_and(|image| self.images.contains(&(tenant.clone(), *image)));
         match record {
             Record::Tag(_) => has_image,
-            Record::Template(name) => has_image && catalog::Kind::of(name).is_generated(),
+            Record::Template(name) => {
+                has_image && catalog::Kind::of(name).is_generated()
+                    || self.templates.contains(&FullName { tenant: tenant.clone(), name: name.clone() })
+            }
             Record::Volume(..) => self.volumes.contains(&item.name),
             Record::Checkpoint(..) => self.bases.contains(&item.name),
             Record::SecretsAuthority { .. } => self.authorities.contains(tenant),
@@ -195,6 +210,12 @@ impl Needs {
             _ => false,
         }
     }
+}
+
+/// Returns the value that a paused machine shares with the others of its group.
+fn group_of(object: &Object) -> Option<Uuid> {
+    let Record::Paused(_, text) = &object.record else { return None };
+    serde_json::from_str::<MachineRecord>(text.expose()).ok()?.paused_with
 }
 
 /// Renames an object within its tenant, or returns the reason why that is impossible.
@@ -259,6 +280,26 @@ mod tests {
         let selection = filter.select(objects.clone(), Vec::new()).unwrap();
         assert_eq!(selection.objects, objects[1..4]);
         assert!(selection.is_required(&objects[1].item) && !selection.is_required(&objects[0].item));
+    }
+
+    #[test]
+    fn paused_machine_brings_its_group_along() {
+        let machine = |number: u128, group: Option<u128>| {
+            let id = MachineId::from_uuid(Uuid::from_u128(number));
+            let record = serde_json::json!({
+                "id": id, "tenant": "default", "secret": "", "created_unix_ms": 0, "memory_bytes": 0, "vcpus": 1,
+                "terms": {}, "is_connected": false, "paused_with": group.map(Uuid::from_u128),
+            });
+            let tenant = Some(Tenant::default());
+            let item = Item { kind: Kind::Paused, tenant, name: id.to_string(), images: Vec::new(), parts: Vec::new() };
+            Object { item, record: Record::Paused(id, record.to_string().into()) }
+        };
+        let objects = vec![machine(1, Some(7)), machine(2, Some(7)), machine(3, Some(8)), machine(4, None), machine(5, None)];
+
+        for (named, expected) in [(1, 0..2), (3, 3..4)] {
+            let filter = Filter { tenant: None, only: &[objects[named].item.name.clone()], machines: &Machines::new() };
+            assert_eq!(filter.select(objects.clone(), Vec::new()).unwrap().objects, objects[expected]);
+        }
     }
 
     #[test]

@@ -10,8 +10,10 @@ use machines::attachments::Attachments;
 use machines::checkpoints::Checkpoints;
 use machines::claims::EffectClaims;
 use machines::fork::Forks;
+use machines::groups::{Copies, GroupSnapshots, Groups};
 use machines::history::Histories;
 use machines::inventory::Machines;
+use machines::joins::Joins;
 use machines::locator::Locator;
 use machines::merges::Merges;
 use machines::merges::inspector::Inspector;
@@ -89,6 +91,10 @@ pub struct Services {
     pub machines: Arc<Machines>,
     pub attachments: Arc<Attachments>,
     pub moves: Arc<Moves>,
+    pub joins: Arc<Joins>,
+    pub groups: Arc<Groups>,
+    pub copies: Arc<Copies>,
+    pub group_snapshots: Arc<GroupSnapshots>,
     pub rollbacks: Arc<Rollbacks>,
     pub merges: Arc<Merges>,
     pub history_requests: Arc<HistoryRequests>,
@@ -135,6 +141,10 @@ impl Services {
         let machines = Machines::new(&local, &secrets, &locator, &checkpoints, &pauses);
         let attachments = Attachments::new(&local, &quotas, &volumes, &locator, &machines);
         let moves = Moves::new(&local, &histories, &checkpoints, &volumes, &forks);
+        let joins = Joins::new(&local, &locator, &checkpoints, &networks);
+        let groups = Groups::new(&networks, &pauses, &moves, &machines);
+        let copies = Copies::new(&local, &forks);
+        let group_snapshots = GroupSnapshots::new(&local, &quotas, &templates, &forks, &copies);
         let rollbacks =
             Rollbacks::new(&local, &images, &volumes, &locator, &histories, &checkpoints, &forks, &machines, &moves);
         let inspector = Inspector::new(&local, &locator, &histories, &checkpoints, &forks, &machines);
@@ -185,6 +195,10 @@ impl Services {
             machines,
             attachments,
             moves,
+            joins,
+            groups,
+            copies,
+            group_snapshots,
             rollbacks,
             merges,
             history_requests,

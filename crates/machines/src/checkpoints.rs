@@ -78,6 +78,12 @@ pub(crate) fn checkpoints_of(state: &State, machine: MachineId) -> impl DoubleEn
     own.filter_map(|(id, checkpoint)| decode(*id, checkpoint))
 }
 
+/// Returns whether two records of a machine let it reach the same machines and hosts.
+pub(crate) fn has_same_access(one: &Record, other: &Record) -> bool {
+    let networks = |record: &Record| Vec::from_iter(record.terms.networks.iter().map(|join| join.name.clone()));
+    networks(one) == networks(other) && one.is_connected == other.is_connected && one.terms.egress == other.terms.egress
+}
+
 /// Decodes a checkpoint. Returns `None` for the state at a branch.
 fn decode(id: Uuid, checkpoint: &state::Checkpoint) -> Option<Saved> {
     let (machine, tenant) = (checkpoint.machine?, checkpoint.tenant.clone());
@@ -210,7 +216,8 @@ impl Checkpoints {
         checkpoints_of(&self.local.stale_state(), id).next().is_some()
     }
 
-    /// Writes a machine's egress rules and lifetime into its checkpoints, so that a restore does not bring back earlier ones.
+    /// Writes a machine's networks, egress rules and lifetime into its checkpoints, so that a restore does not bring back
+    /// earlier ones.
     pub(crate) async fn update_saved_terms(&self, guard: &MachineGuard) -> Result<(), OperationError> {
         let id = guard.id();
         let record = self.local.machine(id)?.record();
@@ -223,7 +230,7 @@ impl Checkpoints {
 
             // Lifetimes change often, and a write delays a checkpoint's expiry. A restore reads only the newest checkpoint.
             let needs_lifetime = newest == Some(view.id) && old.terms.lifetime_ms != record.terms.lifetime_ms;
-            if needs_lifetime || old.terms.egress != record.terms.egress {
+            if needs_lifetime || !has_same_access(&old, &record) {
                 self.add_checkpoint(view.id, tenant, Some(id), encode(&history, Some(&with_volumes_of(old, &record)))).await?;
             }
         }

@@ -40,8 +40,8 @@ pub(crate) enum HistoryError {
     MergeInterrupted,
     #[error("machine {id} was handed over to node {node}, which has failed since")]
     LostInMove { id: MachineId, node: String },
-    #[error("no other node is open and has room for machine {id}: {why}")]
-    NoDestination { id: MachineId, why: String },
+    #[error("no other node is open and has room for {unit}: {why}")]
+    NoDestination { unit: String, why: String },
     #[error("machine {id} is gone, and its checkpoint {checkpoint} does not have its labels, limits and network rules")]
     NoTerms { id: MachineId, checkpoint: Uuid },
     #[error("machine {id} may still run on node {node}, which does not respond")]

@@ -53,6 +53,18 @@ pub enum HistoryRequest {
     CopyVolumes(Box<api::wire::Terms>),
     /// Wait for room for this machine and keep it, before the machine is stopped for a move. The receiver must read log format 7.
     ReserveRoom(MachineId, RoomRequest),
+    /// Like `Receive`, for all machines of a group in the order of their IDs. The receiver must read log format 7.
+    ReceiveGroup(Vec<Arrival>),
+}
+
+impl HistoryRequest {
+    /// Returns the request to take these machines. That for a single machine is known to all nodes that have histories.
+    pub(crate) fn of_arrivals(arrivals: Vec<Arrival>) -> Self {
+        match <[_; 1]>::try_from(arrivals) {
+            Ok([arrival]) => Self::Receive(Box::new(arrival)),
+            Err(arrivals) => Self::ReceiveGroup(arrivals),
+        }
+    }
 }
 
 impl Message for HistoryRequest {
@@ -109,9 +121,16 @@ impl Histories {
 
     /// Commits a step. Retries a few times if there is no response, after which the step may still have been committed.
     pub(crate) async fn commit_history(&self, step: HistoryStep) -> Result<(), ClusterError> {
-        let (member, mut attempts) = (self.local.member()?, 1);
+        self.commit_steps(vec![step]).await
+    }
+
+    /// Like [`Self::commit_history`], for the handovers of a group. All steps are applied, or none.
+    pub(crate) async fn commit_steps(&self, steps: Vec<HistoryStep>) -> Result<(), ClusterError> {
+        let member = self.local.member()?;
+        let command = Command::of_history_steps(member.node(), steps);
+        let mut attempts = 1;
         loop {
-            match member.propose_with(None, Command::History { node: member.node(), step: step.clone() }).await {
+            match member.propose_with(None, command.clone()).await {
                 Err(ClusterError::Consensus(ConsensusError::Unknown { .. })) if attempts < COMMIT_ATTEMPTS => attempts += 1,
                 Err(ClusterError::Consensus(error)) if attempts > 1 => {
                     return Err(ClusterError::NoAnswer { node: member.node(), detail: error.to_string() });
@@ -123,8 +142,13 @@ impl Histories {
 
     /// Retries a step until the cluster has applied or refused it.
     pub(crate) async fn commit_history_definitely(&self, step: HistoryStep) -> Result<(), ClusterError> {
+        self.commit_steps_definitely(vec![step]).await
+    }
+
+    /// Like [`Self::commit_history_definitely`], for the handovers of a group.
+    pub(crate) async fn commit_steps_definitely(&self, steps: Vec<HistoryStep>) -> Result<(), ClusterError> {
         loop {
-            match self.commit_history(step.clone()).await {
+            match self.commit_steps(steps.clone()).await {
                 Err(ClusterError::Consensus(_) | ClusterError::NoAnswer { .. }) => tokio::time::sleep(POLL_INTERVAL).await,
                 result => return result,
             }

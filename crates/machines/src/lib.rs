@@ -1,16 +1,19 @@
-//! Operations on machines, on whichever node they are: forks, pauses, moves, checkpoints, merges and programs. It knows neither
-//! builds nor jobs.
+//! Operations on machines, on whichever node they are: forks, pauses, moves, checkpoints, merges and programs, also for
+//! groups. It knows neither builds nor jobs.
 #![forbid(unsafe_code)]
 
 mod arrivals;
 pub mod attachments;
+mod batch;
 pub mod checkpoints;
 pub mod claims;
 mod error;
 pub mod fork;
+pub mod groups;
 pub mod guest;
 pub mod history;
 pub mod inventory;
+pub mod joins;
 pub mod locator;
 pub mod merges;
 pub mod moves;

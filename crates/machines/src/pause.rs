@@ -7,6 +7,8 @@
 //!
 //! While a node has taken a machine, no other node may run it. While it is unknown whether `Add` or `Remove` was committed, the
 //! machine stays stopped.
+//!
+//! The machines of a group take each step together, and each entry of the log is for all of them (decision 112).
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
@@ -14,11 +16,11 @@ use std::time::Duration;
 
 use api::wire::{ClusterEvent, Lifecycle, PausedMachine, ResumeRequest};
 use api::{Caller, ErrorCode};
-use catalog::Scope;
+use catalog::{Hold, Scope};
 use control::State;
 use control::catalog::{Catalog, NamedImage, names};
 use control::place::{Availability, Headroom};
-use control::state::{ImageKey, Life, PauseStep, Paused};
+use control::state::{ImageKey, Life, PauseStep, Paused, Resources};
 use membership::background::run_to_completion;
 use membership::capacity::ROOM_TIMEOUT;
 use membership::peers::{MachineRequest, TRANSFER_TIMEOUT};
@@ -26,25 +28,27 @@ use membership::placing::{RoomSearch, check_format, needs_on};
 use membership::{ClusterError, LocalNode, Membership, OperationError, ServiceError};
 use node::lifecycle::Step;
 use node::registry::Machine;
-use node::service::{ForkFrom, ForkSpec};
+use node::service::{ForkFrom, ForkSpec, Transition};
 use node::settings::{Record, lifetime};
 use node::{MachineGuard, MachineSettings, NodeError, Service};
 use parking_lot::Mutex;
 use storage::bucket::BucketTier;
 use storage::files::{StoredFiles, fetch_image};
-use storage::paused::{CANDIDATES_MAX, PausedImages, entry, record_of};
+use storage::paused::{CANDIDATES_MAX, MachineStep, PausedImages, entry, group_of, record_of};
 use storage::saved::SavedMachine;
 use storage::volumes::Volumes;
 use tenants::quotas::Quotas;
 use tokio::sync::Semaphore;
 use types::{MachineId, NodeId, Reason};
+use uuid::Uuid;
 
-use crate::POLL_INTERVAL;
 use crate::checkpoints::Checkpoints;
 use crate::error::{HistoryError, check_own};
 use crate::fork::{Forks, check_open};
 use crate::locator::{Found, Locator, runs};
 use crate::names::template_name;
+use crate::networks::Unit;
+use crate::{POLL_INTERVAL, batch};
 
 /// Time for which a resumed machine may run before the cluster confirms the resume. This is shorter than the time that any cluster
 /// takes to declare a node lost.
@@ -55,6 +59,29 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 const TURN_TIMEOUT: Duration = TRANSFER_TIMEOUT.saturating_sub(Duration::from_secs(10));
 /// Number of machines that a node pauses concurrently, per two cores. Other machines that are due to be paused keep running until their turn.
 const PAUSE_CONCURRENCY: usize = 4;
+
+/// A machine that has been stopped and saved for a pause.
+struct Stopped {
+    record: Record,
+    image: ImageKey,
+    /// This node, and then the one that has a second copy.
+    copies: Vec<NodeId>,
+}
+
+/// A paused machine that this node is resuming.
+struct Resuming {
+    guard: MachineGuard,
+    paused: Arc<Paused>,
+    /// Its record without the history, which lists it as being resumed.
+    listed: Arc<Record>,
+    transition: Transition,
+}
+
+impl Resuming {
+    fn step(&self, step: PauseStep) -> MachineStep {
+        (self.guard.id(), self.paused.image.clone(), step)
+    }
+}
 
 /// Pauses and resumes machines.
 pub struct Pauses {
@@ -115,10 +142,28 @@ impl Pauses {
                 let slot = this.slots.acquire().await;
                 (slot, this.locator.lock_here(id).await)
             };
-            let (_slot, guard) = wait_for_turn(id, turn).await?;
-            this.pause_here(&guard?).await
+            let (_slot, guard) = wait_for_turn(&Unit::Machine(id), turn).await?;
+            this.pause_here(&[guard?], None).await
         };
-        wait_for_outcome(id, run_to_completion(pausing)).await
+        let (record, copies) = wait_for_outcome(&Unit::Machine(id), run_to_completion(pausing)).await?.remove(0);
+        Ok(view(&self.local, record, Lifecycle::Paused, copies))
+    }
+
+    /// Pauses a group of this node, and returns the records of its machines.
+    pub(crate) async fn pause_group(self: &Arc<Self>, group: Unit) -> Result<Vec<Record>, OperationError> {
+        let this = Arc::clone(self);
+        let unit = group.clone();
+        let pausing = async move {
+            let turn = async {
+                let slot = this.slots.acquire().await;
+                (slot, this.forks.networks.hold(&unit).await)
+            };
+            let (_slot, held) = wait_for_turn(&unit, turn).await?;
+            let held = held?;
+            this.pause_here(&held.guards, Some(Uuid::now_v7())).await
+        };
+        let paused = wait_for_outcome(&group, run_to_completion(pausing)).await?;
+        Ok(paused.into_iter().map(|(record, _)| record).collect())
     }
 
     /// Lists the caller's paused machines, oldest first.
@@ -147,7 +192,8 @@ impl Pauses {
         Ok(machines)
     }
 
-    /// Resumes a paused machine. Does nothing if it is already running, so concurrent callers all get the same machine.
+    /// Resumes a paused machine, and those that were paused as one group with it. Does nothing if it is already running, so
+    /// concurrent callers all get the same machine.
     ///
     /// # Errors
     /// Fails if the machine is not found, or if no node can resume it. It then stays paused.
@@ -163,43 +209,37 @@ impl Pauses {
             }
             check_not_held(&found.record)?;
             let state = member.read().await?;
-            let Some(paused) = state.paused.get(&id) else { continue };
-            let is_up = |node: &NodeId| state.nodes.get(node).is_some_and(|node| node.life == Life::Up);
-            let copies = state.copies_of(paused);
-            let mut holders: Vec<NodeId> = copies.iter().copied().filter(is_up).collect();
-            holders.sort_by_key(|node| (tried.contains(node), *node != member.node()));
-            let (first, others) = holders.split_first().ok_or(ClusterError::NoCopy(id))?;
-            let home = Box::pin(self.forks.networks.home(&found.record.tenant, &found.record.terms.networks, Some(id))).await?;
+            if !state.paused.contains_key(&id) {
+                continue;
+            }
+
+            let group = group_of(&state, id)?;
+            let mut holders = Vec::new();
+            for (record, paused) in &group {
+                let up = holders_of(&state, paused, member.node(), &tried);
+                if up.is_empty() {
+                    return Err(ClusterError::NoCopy(record.id).into());
+                }
+                holders.push((record.id, up));
+            }
+
+            let ids = Vec::from_iter(group.iter().map(|(record, _)| record.id));
+            let joins = Vec::from_iter(group.iter().flat_map(|(record, _)| record.terms.networks.clone()));
+            let home = Box::pin(self.forks.networks.home(&found.record.tenant, &joins, &ids)).await?;
             let nodes = match (&request.on, home) {
                 (Some(on), _) => vec![Membership::find(&state, on)?],
                 (None, Some(home)) => vec![home],
-                (None, None) => {
-                    let others = Catalog::of(&state).nodes_for_machine(id, &copies, None);
-                    let mut nodes: Vec<NodeId> = holders.iter().copied().chain(others).collect();
-                    nodes.sort_by_key(|node| missing_volumes(&state, &found.record, *node));
-                    sort_by_room(&state, &found.record, &mut nodes);
-
-                    // A node is tried once, and a closed one may be open again after a wait on another.
-                    nodes.sort_by_key(|node| check_open(&state, *node).is_err());
-                    nodes
-                }
+                (None, None) => nodes_for(&state, &group, &holders[0].1),
             };
             let untried = nodes.into_iter().find(|node| !tried.contains(node));
-            let Some(node) = untried.filter(|_| tried.len() < copies.len() + CANDIDATES_MAX) else {
+            let Some(node) = untried.filter(|_| tried.len() < state.copies_of(&group[0].1).len() + CANDIDATES_MAX) else {
                 return Err(failure.expect("a node was tried"));
             };
             tried.push(node);
             let resuming = async {
                 check_open(&state, node)?;
-                if !copies.contains(&node) {
-                    let mut spread = self.request_while_up(*first, MachineRequest::Spread(id, node)).await;
-                    for holder in others {
-                        if spread.is_err() {
-                            spread = self.request_while_up(*holder, MachineRequest::Spread(id, node)).await;
-                        }
-                    }
-                    spread?;
-                }
+                holders.retain(|(id, _)| !state.copies_of(&state.paused[id]).contains(&node));
+                batch::complete(holders.into_iter().map(|(id, holders)| self.spread(id, holders, node))).await?;
                 self.request_while_up(node, MachineRequest::Resume(id, request.lifetime_ms)).await
             };
             match resuming.await.map(|mut records| records.pop()) {
@@ -208,6 +248,18 @@ impl Pauses {
                 other => failure = failure.or(other.err()).or(Some(NodeError::Panicked.into())),
             }
         }
+    }
+
+    /// Has the first of a paused machine's holders that can do so copy it to another node.
+    async fn spread(self: &Arc<Self>, id: MachineId, holders: Vec<NodeId>, to: NodeId) -> Result<(), OperationError> {
+        let mut spread = Err(ClusterError::NoCopy(id).into());
+        for holder in holders {
+            spread = self.request_while_up(holder, MachineRequest::Spread(id, to)).await.map(drop);
+            if spread.is_ok() {
+                break;
+            }
+        }
+        spread
     }
 
     /// Kills a caller's paused machine. Returns `None` if there is no such machine.
@@ -241,7 +293,7 @@ impl Pauses {
                     let guard = this.local.lock_machine(id).await;
                     // The machine's lifetime may have been extended during the wait.
                     let is_due = this.local.service().machines().known(id).is_some_and(|machine| machine.is_due);
-                    if is_due && let Err(error) = this.pause_here(&guard).await {
+                    if is_due && let Err(error) = this.pause_here(&[guard], None).await {
                         tracing::warn!(
                             machine = %id,
                             %error,
@@ -254,29 +306,80 @@ impl Pauses {
         }
     }
 
-    /// Pauses a machine of this node.
-    async fn pause_here(&self, guard: &MachineGuard) -> Result<PausedMachine, OperationError> {
+    /// Pauses machines of one tenant on this node, all or none. `paused_with` marks them as a group. Returns the record and the
+    /// holders of each that has not been killed meanwhile: at least one.
+    async fn pause_here(
+        &self,
+        guards: &[MachineGuard],
+        paused_with: Option<Uuid>,
+    ) -> Result<Vec<(Record, Vec<NodeId>)>, OperationError> {
+        let state = self.local.member()?.read().await?;
+        self.check_pausable(&state, guards).await?;
+        let mut transitions = Vec::new();
+        for guard in guards {
+            transitions.push(self.local.service().begin(guard, Step::Pause)?);
+        }
+
+        // No machine runs on after it has been saved, so their states fit together without a common instant.
+        let (saved, failure) =
+            batch::partition(guards.iter().map(|guard| self.stop_and_save(&state, guard, paused_with))).await;
+        let (stopped, holds): (Vec<Stopped>, Vec<Hold>) = saved.into_iter().unzip();
+        let added = match failure {
+            Some(error) => Err(error),
+            None => {
+                transitions.iter_mut().for_each(Transition::fence);
+                let steps = stopped.iter().map(add_step).collect();
+                self.paused.commit_steps_definitely(steps).await.map_err(OperationError::from)
+            }
+        };
+
+        drop(holds);
+        for Stopped { record, image, copies } in &stopped {
+            copies[1..].iter().for_each(|node| self.paused.send_decided(record.id, image, *node));
+            self.paused.unload(image).await;
+        }
+        if let Err(error) = added {
+            return self.local.cancel_all(transitions, error).await;
+        }
+
+        transitions.into_iter().for_each(Transition::finish);
+        self.leave_paused(guards, stopped).await
+    }
+
+    async fn check_pausable(&self, state: &State, guards: &[MachineGuard]) -> Result<(), OperationError> {
+        check_format(state, control::state::format::WITH_PAUSED, "paused machines")?;
+        let mut tenant = types::Tenant::default();
+        for guard in guards {
+            let machine = self.local.service().machines().known(guard.id()).ok_or(ClusterError::Paused(guard.id()))?;
+            if let Err(error) = check_own(&machine, "pause") {
+                // Clients know this refusal by another code than that of a move or a rollback.
+                return Err(OperationError::new(ErrorCode::BadRequest, error.to_string(), error.remedy()));
+            }
+            if machine.writes_to_volume() {
+                self.volumes.local_volumes()?.check_handover()?;
+            }
+            tenant = machine.tenant;
+        }
+        self.quotas.check_storage_quota(&tenant).await
+    }
+
+    /// Stops a machine that is being paused, and saves it here and on a second node. The hold keeps its file until the log lists it.
+    async fn stop_and_save(
+        &self,
+        state: &State,
+        guard: &MachineGuard,
+        paused_with: Option<Uuid>,
+    ) -> Result<(Stopped, Hold), OperationError> {
         let id = guard.id();
-        let member = self.local.member()?;
-        let state = member.read().await?;
-        check_format(&state, control::state::format::WITH_PAUSED, "paused machines")?;
-        let machine = self.local.service().machines().known(id).ok_or(ClusterError::Paused(id))?;
-        if let Err(error) = check_own(&machine, "pause") {
-            // Clients know this refusal by another code than that of a move or a rollback.
-            return Err(OperationError::new(ErrorCode::BadRequest, error.to_string(), error.remedy()));
-        }
         let volumes = self.volumes.local_volumes()?;
-        if machine.writes_to_volume() {
-            volumes.check_handover()?;
-        }
-        self.quotas.check_storage_quota(&machine.tenant).await?;
-        let mut transition = self.local.service().begin(guard, Step::Pause)?;
-        let mut record = machine.record();
+        let machine = self.local.machine(id)?;
+        let mut record = Record { paused_with, ..machine.record() };
         self.checkpoints.keep_branch_state(id).await;
         self.local.until_settled(machine.image).await?;
         let base = self.local.service().images().digests().get(&machine.image).copied();
         let base = base.map(|digest| ImageKey { tenant: machine.tenant.clone(), digest });
         drop(machine);
+
         let hold = self.files.executor()?.hold(Scope::Paused(id)).await;
         let saving = self.local.change(guard, move |service, guard| {
             let machines = service.machines();
@@ -285,109 +388,199 @@ impl Pauses {
             let image = service.stop_and_save(guard)?;
             Ok((image, machines.known(id).map(|machine| machines.history_of(&machine))))
         });
-        let image;
-        (image, record.history) = match saving.await {
-            Ok(saved) => saved,
-            Err(error) => return self.local.cancel_with(transition, error.into()).await,
-        };
+        let (image, history) = saving.await?;
+        record.history = history;
         if let Err(error) = Box::pin(volumes.publish_written(&mut record)).await {
             self.paused.unload(&image).await;
-            return self.local.cancel_with(transition, error).await;
+            return Err(error);
         }
         record.saved_bytes = self.local.store().entry(&names::paused(id, &image)).map(|entry| entry.data_bytes);
-        let mut copies = vec![member.node()];
-        let candidates = Catalog::of(&state).nodes_for_second_copy(id, member.node(), base.as_ref());
+
+        let mut copies = vec![self.local.id()];
+        let candidates = Catalog::of(state).nodes_for_second_copy(id, self.local.id(), base.as_ref());
         match self.paused.copy(id, &image, candidates).await {
             Ok(second) => copies.extend(second),
             Err(error) => tracing::warn!(machine = %id, %error, "cannot copy a paused machine to a second node; will retry"),
         }
-        let text = serde_json::to_string(&record).expect("a machine record serializes to JSON");
-        transition.fence();
-        let added = self
-            .paused
-            .commit_step_definitely(id, &image, PauseStep::Add { copies: copies.clone(), record: text.into() })
-            .await;
-        drop(hold);
-        copies[1..].iter().for_each(|node| self.paused.send_decided(id, &image, *node));
-        self.paused.unload(&image).await;
-        if let Err(error) = added {
-            return self.local.cancel_with(transition, error.into()).await;
-        }
-        transition.finish();
-        volumes.forget_written(id, &record.terms).await;
-        if self.local.change_unlimited(guard, Service::leave).await? == Some(Reason::Killed) {
-            self.paused.commit_step_definitely(id, &image, PauseStep::Remove).await?;
-            return Err(NodeError::Ended {
-                id: id.to_string(),
-                reason: Reason::Killed,
-                detail: "killed while being paused".to_owned(),
-            }
-            .into());
-        }
-        self.paused.release(id, &image).await;
-        self.local.event_log().record(event("machine.paused", Lifecycle::Paused, &record));
-        tracing::info!(machine = %id, copies = copies.len(), "paused");
-        Ok(view(&self.local, record, Lifecycle::Paused, copies))
+        Ok((Stopped { record, image, copies }, hold))
     }
 
+    /// Frees machines that the log lists as paused, and lets any node resume them.
+    async fn leave_paused(
+        &self,
+        guards: &[MachineGuard],
+        stopped: Vec<Stopped>,
+    ) -> Result<Vec<(Record, Vec<NodeId>)>, OperationError> {
+        let mut paused = Vec::new();
+        let mut claims = Vec::new();
+        let mut failure = None;
+        for (guard, Stopped { record, image, copies }) in guards.iter().zip(stopped) {
+            let id = guard.id();
+            self.volumes.local_volumes()?.forget_written(id, &record.terms).await;
+            if self.local.change_unlimited(guard, Service::leave).await? != Some(Reason::Killed) {
+                claims.push((id, image));
+                paused.push((record, copies));
+                continue;
+            }
+
+            // The other machines must leave even if this fails.
+            let detail = "killed while being paused".to_owned();
+            failure = Some(match self.paused.commit_step_definitely(id, &image, PauseStep::Remove).await {
+                Ok(()) => OperationError::from(NodeError::Ended { id: id.to_string(), reason: Reason::Killed, detail }),
+                Err(error) => error.into(),
+            });
+        }
+
+        self.paused.release_all(claims).await;
+        for (record, copies) in &paused {
+            self.local.event_log().record(event("machine.paused", Lifecycle::Paused, record));
+            tracing::info!(machine = %record.id, copies = copies.len(), "paused");
+        }
+        match failure {
+            Some(error) if paused.is_empty() => Err(error),
+            _ => Ok(paused),
+        }
+    }
+
+    /// Resumes a machine with its group. The new lifetime is only for that machine.
     async fn resume_here(&self, id: MachineId, lifetime_ms: Option<u64>) -> Result<Record, OperationError> {
-        let guard = self.local.lock_machine(id).await;
-        if let Some(machine) = self.local.service().machines().known(id) {
-            return Ok(machine.record());
-        }
-        let state = self.local.member()?.read().await?;
-        // A node that is checking whether the machine is gone must find it paused.
-        if !state.restores_of(id).is_empty() {
-            return Err(HistoryError::Contended(id).into());
-        }
-        let paused = entry(&state, id)?;
-        drop(state);
-        let mut was = record_of(&paused)?;
-        check_not_held(&was)?;
-        was.terms.lifetime_ms = lifetime_ms.or(was.terms.lifetime_ms);
-        let (limit_bytes, network, tenant) = (was.limit_bytes, was.is_connected, Some(was.tenant.clone()));
-        let listed = self.list_as_resuming(Record { history: None, ..was.clone() });
-        let mut settings = MachineSettings::for_resume(was)?;
-        // Just after a repair, the file is not yet marked, and would outlast the resume.
-        self.files.adopt_stored(&names::paused(id, &paused.image)).await;
-        let transition = self.local.service().begin_arrival(&guard);
-        self.paused.commit_step(id, &paused.image, PauseStep::Take).await?;
-        let forking = async {
-            let image = paused.image.clone();
-            self.local
-                .host()
-                .run_mutating(move |service| service.admit_load().and_then(|()| service.verify_paused(id, &image)))
-                .await?;
-            let from = ForkFrom::Image(self.paused.load(id, &paused.image).await?.to_string());
-            settings.written_volumes = self.volumes.local_volumes()?.reopen_written(&listed).await?;
-            let spec = ForkSpec { from, count: 1, limit_bytes, verify: false, network, tenant, settings };
-            self.bucket.resume_in_bucket(id, &paused.image).await?;
-            self.forks.reserve_and_start(spec).await
+        let mut ids = vec![id];
+        let (guards, group) = loop {
+            let guards = self.local.lock_machines(&ids).await;
+            if let Some(machine) = self.local.service().machines().known(id) {
+                return Ok(machine.record());
+            }
+
+            let state = self.local.member()?.read().await?;
+            // A node that is checking whether a machine is gone must find it paused.
+            if let Some(contended) = ids.iter().find(|id| !state.restores_of(**id).is_empty()) {
+                return Err(HistoryError::Contended(*contended).into());
+            }
+            let group = group_of(&state, id)?;
+            let members = Vec::from_iter(group.iter().map(|(record, _)| record.id));
+            if members == ids {
+                break (guards, group);
+            }
+            ids = members;
         };
-        let forked = forking.await;
-        self.paused.unload(&paused.image).await;
-        if let Err(error) = async {
-            forked?;
-            self.confirm(&guard, &paused.image).await?;
-            self.volumes.local_volumes()?.check_locked(&listed).await
+
+        let mut machines = Vec::new();
+        let mut settings = Vec::new();
+        for (guard, (mut was, paused)) in guards.into_iter().zip(group) {
+            check_not_held(&was)?;
+            was.terms.lifetime_ms = lifetime_ms.filter(|_| was.id == id).or(was.terms.lifetime_ms);
+            let listed = self.list_as_resuming(Record { history: None, ..was.clone() });
+            settings.push(MachineSettings::for_resume(was)?);
+
+            // Just after a repair, the file is not yet marked, and would outlast the resume.
+            self.files.adopt_stored(&names::paused(guard.id(), &paused.image)).await;
+            let transition = self.local.service().begin_arrival(&guard);
+            machines.push(Resuming { guard, paused, listed, transition });
         }
-        .await
-        {
+
+        let steps = machines.iter().map(|machine| machine.step(PauseStep::Take)).collect();
+        self.paused.commit_steps(steps).await?;
+        let started = self.start(&machines, settings).await;
+        for machine in &machines {
+            self.paused.unload(&machine.paused.image).await;
+        }
+        let confirmed = match started {
+            Ok(()) => self.confirm(&machines).await,
+            Err(error) => Err(error),
+        };
+        let unstopped = match confirmed {
+            Ok(unstopped) => unstopped,
+            Err(error) => return self.pause_again(machines).await.and(Err(error)),
+        };
+
+        let mut outcome = Ok(());
+        for machine in machines {
+            let other = machine.guard.id();
+            let failure = unstopped.iter().find(|(failed, _)| *failed == other).map(|(_, error)| error.clone());
+            match self.finish_resume(machine, failure).await {
+                Ok(()) => tracing::info!(machine = %other, "resumed"),
+                Err(error) if other == id => outcome = Err(error),
+                Err(error) => tracing::warn!(machine = %other, %error, "a machine has ended while its group was resumed"),
+            }
+        }
+        outcome?;
+        Ok(self.local.machine(id)?.record())
+    }
+
+    /// Loads and starts machines that this node has taken.
+    async fn start(&self, machines: &[Resuming], settings: Vec<MachineSettings>) -> Result<(), OperationError> {
+        let loads = machines.iter().zip(settings).map(|(machine, settings)| self.load(machine, settings));
+        let specs = batch::complete(loads).await?;
+
+        let records = Vec::from_iter(machines.iter().map(|machine| Record::clone(&machine.listed)));
+        let _networks = self.forks.networks.admit_continued(&records).await?;
+        self.forks.start_together(specs, None, ROOM_TIMEOUT).await.map(drop)
+    }
+
+    /// Loads a machine's image and opens its volumes. Returns the fork that resumes it.
+    async fn load(&self, machine: &Resuming, mut settings: MachineSettings) -> Result<ForkSpec, OperationError> {
+        let Resuming { paused, listed, .. } = machine;
+        let id = listed.id;
+        let image = paused.image.clone();
+        self.local
+            .host()
+            .run_mutating(move |service| service.admit_load().and_then(|()| service.verify_paused(id, &image)))
+            .await?;
+
+        let from = ForkFrom::Image(self.paused.load(id, &paused.image).await?.to_string());
+        settings.written_volumes = self.volumes.local_volumes()?.reopen_written(listed).await?;
+        self.bucket.resume_in_bucket(id, &paused.image).await?;
+
+        let tenant = Some(listed.tenant.clone());
+        Ok(ForkSpec {
+            from,
+            count: 1,
+            limit_bytes: listed.limit_bytes,
+            verify: false,
+            network: listed.is_connected,
+            tenant,
+            settings,
+        })
+    }
+
+    /// Ends the machines of a resume that has failed, so that they are paused again.
+    async fn pause_again(&self, machines: Vec<Resuming>) -> Result<(), OperationError> {
+        let mut claims = Vec::new();
+        // The machines stay locked until their claims are released.
+        let mut guards = Vec::new();
+        for Resuming { guard, paused, transition, .. } in machines {
+            let id = guard.id();
             transition.cancel();
             let is_killed = self.local.change_unlimited(&guard, Service::abandon).await?;
 
             // A machine that a client has killed must not be paused again.
             if is_killed && self.paused.commit_step_definitely(id, &paused.image, PauseStep::Remove).await.is_ok() {
                 self.release_copies(id, &paused);
-                return Err(error);
+            } else {
+                claims.push((id, paused.image.clone()));
             }
-            self.paused.release(id, &paused.image).await;
-            return Err(error);
+            guards.push(guard);
         }
-        self.local.run_unlimited(move |_| transition.finish()).await?;
-        self.release_copies(id, &paused);
-        tracing::info!(machine = %id, "resumed");
-        Ok(self.local.service().machines().known(id).ok_or(NodeError::UnknownMachine { id: id.to_string() })?.record())
+        self.paused.release_all(claims).await;
+        Ok(())
+    }
+
+    /// Lets a machine run whose resume the log has confirmed. Ends it after a `failure`, or if it has lost a volume's lock.
+    async fn finish_resume(&self, machine: Resuming, failure: Option<NodeError>) -> Result<(), OperationError> {
+        let Resuming { guard, paused, listed, transition } = machine;
+        let checked = match failure {
+            Some(error) => Err(error.into()),
+            None => self.volumes.local_volumes()?.check_locked(&listed).await,
+        };
+
+        if checked.is_ok() {
+            self.local.run_unlimited(move |_| transition.finish()).await?;
+        } else {
+            transition.cancel();
+            self.local.change_unlimited(&guard, Service::abandon).await?;
+        }
+        self.release_copies(guard.id(), &paused);
+        checked
     }
 
     /// Lets the nodes delete their copies of a machine that is no longer paused. A node that has missed the message after its
@@ -400,17 +593,25 @@ impl Pauses {
             .for_each(|node| self.paused.send_decided(id, &paused.image, *node));
     }
 
-    /// Tells the cluster that a resumed machine runs on this node. If that takes long, this node may be declared lost and
-    /// another node may resume the same machine. So after [`CONFIRM_TIMEOUT`], the machine is stopped until its resume
-    /// finishes.
-    async fn confirm(&self, guard: &MachineGuard, image: &ImageKey) -> Result<(), OperationError> {
-        let mut removing = std::pin::pin!(self.paused.commit_step_definitely(guard.id(), image, PauseStep::Remove));
+    /// Tells the cluster that resumed machines run on this node. If that takes long, this node may be declared lost and another
+    /// node may resume the same machines. So after [`CONFIRM_TIMEOUT`], they are stopped until their resume finishes. Returns those
+    /// that could not be stopped.
+    async fn confirm(&self, machines: &[Resuming]) -> Result<Vec<(MachineId, NodeError)>, OperationError> {
+        let steps = machines.iter().map(|machine| machine.step(PauseStep::Remove)).collect();
+        let mut removing = std::pin::pin!(self.paused.commit_steps_definitely(steps));
+        let mut unstopped = Vec::new();
         if let Ok(removed) = tokio::time::timeout(CONFIRM_TIMEOUT, &mut removing).await {
-            return Ok(removed?);
+            removed?;
+            return Ok(unstopped);
         }
-        let stopped = self.local.change_unlimited(guard, Service::stop_vcpus).await?;
+
+        for Resuming { guard, .. } in machines {
+            if let Err(error) = self.local.change_unlimited(guard, Service::stop_vcpus).await? {
+                unstopped.push((guard.id(), error));
+            }
+        }
         removing.await?;
-        Ok(stopped?)
+        Ok(unstopped)
     }
 
     /// Lists a machine as being resumed by this node, until the result is dropped.
@@ -510,23 +711,28 @@ impl Pauses {
 }
 
 /// Waits until a pause may begin. After a timeout, it never does.
-async fn wait_for_turn<T>(id: MachineId, turn: impl Future<Output = T>) -> Result<T, OperationError> {
+async fn wait_for_turn<T>(unit: &Unit, turn: impl Future<Output = T>) -> Result<T, OperationError> {
     tokio::time::timeout(TURN_TIMEOUT, turn).await.map_err(|_| {
-        let message = format!("machine {id} was not paused: other operations have taken {} s", TURN_TIMEOUT.as_secs());
+        let message = format!("{unit} was not paused: other operations have taken {} s", TURN_TIMEOUT.as_secs());
         OperationError::new(ErrorCode::Busy, message, "retry when they have finished")
     })
 }
 
 /// Waits for a pause, which continues after a timeout.
 async fn wait_for_outcome<T>(
-    id: MachineId,
+    unit: &Unit,
     pausing: impl Future<Output = Result<T, OperationError>>,
 ) -> Result<T, OperationError> {
     tokio::time::timeout(TRANSFER_TIMEOUT, pausing).await.map_err(|_| {
-        let message = format!("machine {id} is still being paused after {} s", TRANSFER_TIMEOUT.as_secs());
+        let message = format!("{unit} is still being paused after {} s", TRANSFER_TIMEOUT.as_secs());
         let remedy = "the pause continues; `farfork ls --paused` lists the machine once it has succeeded";
         OperationError::new(ErrorCode::OutcomeUnknown, message, remedy)
     })?
+}
+
+fn add_step(machine: &Stopped) -> MachineStep {
+    let text = serde_json::to_string(&machine.record).expect("a machine record serializes to JSON");
+    (machine.record.id, machine.image.clone(), PauseStep::Add { copies: machine.copies.clone(), record: text.into() })
 }
 
 /// Refuses a machine from a backup that its earlier cluster may still resume.
@@ -568,22 +774,45 @@ pub(crate) fn event(kind: &str, lifecycle: Lifecycle, record: &Record) -> Cluste
     }
 }
 
+/// Returns the nodes that are up and have a paused machine's image: first those that have not been tried, and first this node.
+fn holders_of(state: &State, paused: &Paused, own: NodeId, tried: &[NodeId]) -> Vec<NodeId> {
+    let mut holders = state.copies_of(paused);
+    holders.retain(|node| state.nodes.get(node).is_some_and(|node| node.life == Life::Up));
+    holders.sort_by_key(|node| (tried.contains(node), *node != own));
+    holders
+}
+
+/// Returns the nodes on which paused machines may be resumed, the best first. `holders` are those of the first machine.
+fn nodes_for(state: &State, group: &[(Record, Arc<Paused>)], holders: &[NodeId]) -> Vec<NodeId> {
+    let (first, paused) = &group[0];
+    let others = Catalog::of(state).nodes_for_machine(first.id, &state.copies_of(paused), None);
+    let mut nodes: Vec<NodeId> = holders.iter().copied().chain(others).collect();
+
+    nodes.sort_by_key(|node| group.iter().filter(|(_, paused)| !state.copies_of(paused).contains(node)).count());
+    nodes.sort_by_key(|node| group.iter().map(|(record, _)| missing_volumes(state, record, *node)).sum::<usize>());
+    sort_by_room(state, group, &mut nodes);
+
+    // A node is tried once, and a closed one may be open again after a wait on another.
+    nodes.sort_by_key(|node| check_open(state, *node).is_err());
+    nodes
+}
+
 /// Returns the number of a paused machine's writable volumes that a node would have to copy.
 fn missing_volumes(state: &State, record: &Record, node: NodeId) -> usize {
     let versions = record.written_versions.values().filter_map(|digest| state.volumes.version(&record.tenant, *digest));
     versions.filter(|version| !version.copies.contains(&node)).count()
 }
 
-/// While jobs run, puts the nodes first on which a machine waits least for their tasks.
-fn sort_by_room(state: &State, record: &Record, nodes: &mut [NodeId]) {
+/// While jobs run, puts the nodes first on which machines wait least for their tasks.
+fn sort_by_room(state: &State, group: &[(Record, Arc<Paused>)], nodes: &mut [NodeId]) {
     if !state.has_running_jobs() {
         return;
     }
 
     let headrooms = Headroom::of_nodes(state);
-    let memory_bytes = record.limit_bytes.unwrap_or_else(|| api::rules::expected_dirty(record.memory_bytes));
+    let memory_bytes = |record: &Record| record.limit_bytes.unwrap_or_else(|| api::rules::expected_dirty(record.memory_bytes));
     nodes.sort_by_cached_key(|node| {
-        let needs = needs_on(state, *node, memory_bytes, record.vcpus);
+        let needs: Resources = group.iter().map(|(record, _)| needs_on(state, *node, memory_bytes(record), record.vcpus)).sum();
         headrooms.get(node).map_or(Availability::Never, |headroom| headroom.availability(needs))
     });
 }
@@ -594,13 +823,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn timeout_says_whether_the_pause_continues() {
-        let id = MachineId::from_uuid(uuid::Uuid::nil());
+        let unit = &Unit::Machine(MachineId::from_uuid(Uuid::nil()));
         let never = std::future::pending::<Result<(), OperationError>>;
 
-        let not_begun = wait_for_outcome(id, wait_for_turn(id, never())).await.unwrap_err();
+        let not_begun = wait_for_outcome(unit, wait_for_turn(unit, never())).await.unwrap_err();
         assert_eq!(not_begun.api_code(), ErrorCode::Busy, "{not_begun}");
 
-        let begun = wait_for_outcome(id, never()).await.unwrap_err();
+        let begun = wait_for_outcome(unit, never()).await.unwrap_err();
         assert_eq!(begun.api_code(), ErrorCode::OutcomeUnknown, "{begun}");
     }
 }

@@ -10,6 +10,7 @@ use crate::history::HistoryRequest;
 use crate::merges::Merges;
 use crate::merges::inspector::Inspector;
 use crate::moves::Moves;
+use crate::networks::Unit;
 use crate::rollbacks::Rollbacks;
 
 /// Dispatches the [`HistoryRequest`]s of other nodes.
@@ -65,11 +66,12 @@ impl HistoryRequests {
                 HistoryRequest::SaveMergeState(id, state, pair) => {
                     this.merges.save_merge_state_here(id, state, pair).await.map(|()| None)
                 }
-                HistoryRequest::Move(id, to) => this.moves.move_with_volumes(id, to, None).await.map(|_| None),
+                HistoryRequest::Move(id, to) => this.moves.move_with_volumes(&Unit::Machine(id), to, None).await.map(|_| None),
                 HistoryRequest::Restore(id, checkpoint) => this.rollbacks.restore_here(id, checkpoint).await.map(|()| None),
                 HistoryRequest::CopyVolumes(terms) => this.moves.copy_volumes(&terms).await.map(|()| None),
                 HistoryRequest::ReserveRoom(id, request) => this.moves.reserve_here(id, request).await.map(|()| None),
-                HistoryRequest::Receive(arrival) => this.moves.receive(*arrival).await.map(|()| None),
+                HistoryRequest::Receive(arrival) => this.moves.receive(vec![*arrival]).await.map(|()| None),
+                HistoryRequest::ReceiveGroup(arrivals) => this.moves.receive(arrivals).await.map(|()| None),
             }
         })
         .await

@@ -52,6 +52,7 @@ use crate::inventory::Machines;
 use crate::locator::Locator;
 use crate::moves::Moves;
 use crate::names::Reservation;
+use crate::networks::Unit;
 
 /// Checks that a checkpoint is of the lineage of the machine that has this history.
 pub(crate) fn check_lineage(id: MachineId, history: &History, saved: &Saved) -> Result<(), HistoryError> {
@@ -227,7 +228,7 @@ impl Rollbacks {
         saved: &Saved,
     ) -> Result<Vec<Effect>, OperationError> {
         let id = machine.forked.id;
-        let _networks = self.forks.networks.admit_successor(&machine.record()).await?;
+        let _networks = self.forks.networks.admit_continued(&[machine.record()]).await?;
         let reverts = self.prepare_reverts(id, saved).await?;
         let written = written_names(&machine)?;
         if machine.is_live() {
@@ -321,7 +322,7 @@ impl Rollbacks {
         let adopted = self.adopt_here(id, guard, child, name).await;
         if adopted.is_err()
             && is_remote
-            && let Err(error) = Box::pin(self.moves.move_with_volumes(child.id, node, None)).await
+            && let Err(error) = Box::pin(self.moves.move_with_volumes(&Unit::Machine(child.id), node, None)).await
         {
             tracing::warn!(machine = %child.id, %error, "cannot move a child back after a failed adoption");
         }
@@ -390,7 +391,7 @@ impl Rollbacks {
         let child = child_guard.id();
         let parent = self.local.machine(id)?;
         let successor = self.local.machine(child)?;
-        let _networks = self.forks.networks.admit_successor(&parent.record()).await?;
+        let _networks = self.forks.networks.admit_continued(&[parent.record()]).await?;
 
         self.checkpoints.keep_branch_state(id).await;
         let event = history::event(EventKind::Adopt, id, Some(child.to_string()));
@@ -429,7 +430,7 @@ impl Rollbacks {
         let id = find_by_checkpoints(&state, caller, given)?.ok_or_else(unknown)?;
         let restore = Restore::of(&state, caller, id, checkpoint.as_deref())?;
         // Without a place, the fork on this node reports the cause.
-        let home = Box::pin(self.forks.networks.home(&restore.record.tenant, &restore.record.terms.networks, Some(id))).await?;
+        let home = Box::pin(self.forks.networks.home(&restore.record.tenant, &restore.record.terms.networks, &[id])).await?;
         let node = home.or_else(|| restore.place(&state)).unwrap_or(member.node());
         check_upgraded(&state)?;
         let target = restore.target.view.id;
@@ -467,7 +468,7 @@ impl Rollbacks {
         let state = self.local.member()?.read().await?;
         let Restore { record, newest, target } = Restore::of(&state, &self.local.caller(), id, Some(&checkpoint.to_string()))?;
         let _name = self.reserve_name(&record).await?;
-        let _networks = self.forks.networks.admit_successor(&record).await?;
+        let _networks = self.forks.networks.admit_continued(std::slice::from_ref(&record)).await?;
         let reverts = self.prepare_reverts(id, &target).await?;
         let successor = self.fork_checkpoint(&record, &target, false).await?;
         let history = history_after(id, &target, &newest.history.effects);

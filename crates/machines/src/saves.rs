@@ -21,6 +21,7 @@ use control::state::{HandoverStage, HistoryStep, Life, PauseStep, format};
 use membership::placing::{check_format, name_of};
 use membership::{LocalNode, Membership, OperationError};
 use node::lifecycle::Step;
+use node::settings::Record;
 use node::{MachineGuard, NodeError, Service};
 use storage::files::StoredFiles;
 use storage::import::{Importer, unused_key};
@@ -87,8 +88,8 @@ impl Saves {
     }
 
     /// Stops a machine and saves it to this node's store, whatever its tenant's quota. It then stays stopped until
-    /// [`Self::leave`].
-    pub(crate) async fn save(&self, guard: &MachineGuard) -> Result<SavedMachine, OperationError> {
+    /// [`Self::leave`]. `paused_with` marks it as part of a group.
+    pub(crate) async fn save(&self, guard: &MachineGuard, paused_with: Option<Uuid>) -> Result<SavedMachine, OperationError> {
         let id = guard.id();
         let image = self.local.machine(id)?.image;
         let ended = async {
@@ -104,24 +105,24 @@ impl Saves {
 
         // An abandoned move has left the machine stopped, and only the log may let it run again.
         if self.local.machine(id)?.lifecycle == Lifecycle::Moving {
-            return self.write(guard).await;
+            return self.write(guard, paused_with).await;
         }
 
         // The note may be written even if this future is dropped, and the machine must not get ahead of it.
         let mut transition = self.local.service().begin(guard, Step::Pause)?;
         transition.fence();
-        match self.write(guard).await {
+        match self.write(guard, paused_with).await {
             Ok(saved) => Ok(saved),
             Err(error) => self.local.cancel_with(transition, error).await,
         }
     }
 
-    async fn write(&self, guard: &MachineGuard) -> Result<SavedMachine, OperationError> {
+    async fn write(&self, guard: &MachineGuard, paused_with: Option<Uuid>) -> Result<SavedMachine, OperationError> {
         let id = guard.id();
         let member = self.local.member()?;
         let machine = self.local.machine(id)?;
         let was_moving = machine.lifecycle == Lifecycle::Moving;
-        let mut record = machine.record();
+        let mut record = Record { paused_with, ..machine.record() };
 
         // The hold keeps the image until the note does.
         let _hold = self.files.executor()?.hold(Scope::Paused(id)).await;

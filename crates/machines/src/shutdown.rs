@@ -7,6 +7,8 @@
 //! ```
 //!
 //! Each wait for the cluster or for a guest gets only a share of the timeout, so that time remains for saving.
+//!
+//! A group moves as a whole. If it cannot, each of its machines is saved, also if another cannot be, and they resume together.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,16 +27,19 @@ use node::registry::Machine;
 use node::service::volumes::HeldVolumes;
 use node::{MachineGuard, Service};
 use parking_lot::Mutex;
+use storage::paused::record_of;
 use storage::saved::{RecordedMachine, SavedMachine};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use types::{Digest, MachineId, NodeId, Reason};
+use uuid::Uuid;
 
-use crate::POLL_INTERVAL;
 use crate::checkpoints::Checkpoints;
 use crate::moves::Moves;
+use crate::networks::Unit;
 use crate::pause::Pauses;
 use crate::saves::{PRESERVED, Preserved, Saves, update_preserved};
+use crate::{POLL_INTERVAL, batch};
 
 /// Number of machines that are moved, paused or resumed at once, for two cores.
 const CONCURRENCY: usize = 4;
@@ -234,23 +239,30 @@ impl Shutdown {
         let room_mib = mib(node::available_memory().unwrap_or(u64::MAX) / 2).max(1);
         let room = &Semaphore::new(room_mib as usize);
 
-        let preserving = stream::iter(ids).for_each_concurrent(concurrency, |id| async move {
-            let _room = room.acquire_many(mib(self.local.service().machines().changed_bytes(id)).min(room_mib)).await;
-            if let Err(error) = self.move_or_save(stop, id, sync_timeout).await {
-                tracing::warn!(machine = %id, %error, remedy = error.remedy(), "cannot move or pause a machine");
-                stop.failures.lock().insert(id, error.to_string());
+        let preserving = stream::iter(self.moves.units(&ids)).for_each_concurrent(concurrency, |(unit, ids)| async move {
+            let changed_bytes = ids.iter().map(|id| self.local.service().machines().changed_bytes(*id)).sum();
+            let _room = room.acquire_many(mib(changed_bytes).min(room_mib)).await;
+            if let Err(error) = Box::pin(self.move_or_save(stop, &unit, &ids, sync_timeout)).await {
+                ids.iter().for_each(|id| stop.note_failure(*id, &error));
             }
         });
         preserving.await;
     }
 
-    async fn move_or_save(&self, stop: &Stop<'_>, id: MachineId, sync_timeout: Duration) -> Result<(), OperationError> {
-        // The machine gets its limits again when it continues.
-        self.local.run_unlimited(move |service| service.machines().lift_rate_limits(id)).await?;
+    async fn move_or_save(
+        &self,
+        stop: &Stop<'_>,
+        unit: &Unit,
+        ids: &[MachineId],
+        sync_timeout: Duration,
+    ) -> Result<(), OperationError> {
+        // The machines get their limits again when they continue.
+        let limited = ids.to_vec();
+        self.local.run_unlimited(move |service| limited.iter().for_each(|id| service.machines().lift_rate_limits(*id))).await?;
 
         let moving = Box::pin(async {
             wait_for_quorum(stop.member).await;
-            self.moves.move_anywhere(id, Some(stop.at_percent(50))).await
+            self.moves.move_anywhere(unit, Some(stop.at_percent(50))).await
         });
         let why = match stop.with_quorum(stop.at_percent(75), moving).await {
             Some(Ok(_)) => return Ok(()),
@@ -259,18 +271,37 @@ impl Shutdown {
             None => "there is no time for a move".to_owned(),
         };
 
-        // A drain or a user may have moved, paused or killed it meanwhile.
-        let guard = self.lock(stop, id).await?;
-        let Some(machine) = self.local.service().machines().known(id).filter(is_preserved) else { return Ok(()) };
-        let needs_sync = machine.writes_to_volume();
-        drop(machine);
+        // A drain or a user may have moved, paused or killed them meanwhile.
+        let mut guards = self.lock(stop, ids).await?;
+        guards.retain(|guard| self.local.machine(guard.id()).is_ok_and(|machine| is_preserved(&machine)));
+        let paused_with = matches!(unit, Unit::Group(_)).then(Uuid::now_v7);
+        let saves = guards.iter().map(|guard| self.save(stop, guard, paused_with, sync_timeout, &why));
+        let (saved, _) = batch::partition(saves).await;
+
+        // No machine leaves before all are stopped, so that none finds another unreachable.
+        batch::complete(saved.iter().map(|(guard, saved)| self.record(stop, guard, saved))).await.map(drop)
+    }
+
+    /// Stops a machine, and saves it to this node's store. A failure is noted in `stop`.
+    async fn save(
+        &self,
+        stop: &Stop<'_>,
+        guard: &MachineGuard,
+        paused_with: Option<Uuid>,
+        sync_timeout: Duration,
+        why: &str,
+    ) -> Result<(MachineGuard, SavedMachine), ()> {
+        let id = guard.id();
         tracing::info!(machine = %id, %why, "pausing a machine that cannot move");
 
         // The saved memory has every write. The sync matters only to those who use the volume without resuming the machine.
+        let needs_sync = self.local.machine(id).is_ok_and(|machine| machine.writes_to_volume());
         let _held =
             if needs_sync { self.hold_volumes(id, stop.at_percent(75).min(Instant::now() + sync_timeout)).await } else { None };
         stop.with_quorum(stop.at_percent(50), Box::pin(self.checkpoints.keep_branch_state(id))).await;
-        self.save(stop, &guard).await
+
+        let saved = self.saves.save(guard, paused_with).await;
+        saved.map(|saved| (guard.clone(), saved)).map_err(|error| stop.note_failure(id, &error))
     }
 
     /// Flushes a machine's volumes, and blocks its writes to them. Logs a failure.
@@ -290,31 +321,30 @@ impl Shutdown {
         None
     }
 
-    /// Locks a machine. Without a quorum, an operation that waits for the log never releases the lock.
-    async fn lock(&self, stop: &Stop<'_>, id: MachineId) -> Result<MachineGuard, OperationError> {
-        if let Some(guard) = stop.with_quorum(stop.at_percent(100), self.local.lock_machine(id)).await {
-            return Ok(guard);
+    /// Locks machines. Without a quorum, an operation that waits for the log never releases its locks.
+    async fn lock(&self, stop: &Stop<'_>, ids: &[MachineId]) -> Result<Vec<MachineGuard>, OperationError> {
+        if let Some(guards) = stop.with_quorum(stop.at_percent(100), self.local.lock_machines(ids)).await {
+            return Ok(guards);
         }
 
         self.moves.abandon_all();
-        timeout(LOCK_TIMEOUT, self.local.lock_machine(id)).await.map_err(|_| {
+        timeout(LOCK_TIMEOUT, self.local.lock_machines(ids)).await.map_err(|_| {
             OperationError::new(ErrorCode::Busy, "another operation on the machine waits for a quorum", "start the voters")
         })
     }
 
-    async fn save(&self, stop: &Stop<'_>, guard: &MachineGuard) -> Result<(), OperationError> {
-        let saved = self.saves.save(guard).await?;
-
+    /// Frees a saved machine, and records it as paused if there is a quorum.
+    async fn record(&self, stop: &Stop<'_>, guard: &MachineGuard, saved: &SavedMachine) -> Result<(), OperationError> {
         // Lookups find the stopped machine here until the log has it.
         let recorded = match saved.was_moving {
             true => None,
-            false => stop.with_quorum(stop.at_percent(95), self.saves.record(guard, &saved)).await,
+            false => stop.with_quorum(stop.at_percent(95), self.saves.record(guard, saved)).await,
         };
-        self.saves.leave(guard, &saved).await?;
+        self.saves.leave(guard, saved).await?;
 
         match recorded {
             // Without a quorum, the claim lapses at the restart.
-            Some(Ok(())) => _ = stop.with_quorum(stop.at_percent(100), self.saves.release(&saved)).await,
+            Some(Ok(())) => _ = stop.with_quorum(stop.at_percent(100), self.saves.release(saved)).await,
             Some(Err(error)) => tracing::warn!(machine = %guard.id(), %error, "cannot record a saved machine; will retry"),
             None => tracing::info!(machine = %guard.id(), "saved to this node's disk"),
         }
@@ -448,7 +478,13 @@ impl Shutdown {
     }
 
     async fn resume_if_unchanged(&self, member: &Membership, id: MachineId, digest: Digest) -> Result<(), OperationError> {
-        if member.read().await?.paused.get(&id).is_some_and(|paused| paused.image.digest == digest) {
+        let state = member.read().await?;
+        if let Some(paused) = state.paused.get(&id).filter(|paused| paused.image.digest == digest) {
+            let group = record_of(paused)?.paused_with;
+            if group.is_some() && SavedMachine::unrecorded(&self.local).iter().any(|saved| saved.record.paused_with == group) {
+                let message = "the cluster has not recorded another machine of its group yet";
+                return Err(OperationError::new(ErrorCode::NotReady, message, "see the warnings about that machine"));
+            }
             self.pauses.resume(id, &ResumeRequest::default()).await?;
         }
         self.saves.forget_recorded(id, digest).await
@@ -476,6 +512,11 @@ impl<'a> Stop<'a> {
     /// Returns the time at which this share of the timeout has passed.
     fn at_percent(&self, percent: u32) -> Instant {
         self.began + self.timeout / 100 * percent
+    }
+
+    fn note_failure(&self, id: MachineId, error: &OperationError) {
+        tracing::warn!(machine = %id, %error, remedy = error.remedy(), "cannot move or pause a machine");
+        self.failures.lock().insert(id, error.to_string());
     }
 
     fn has_lost_quorum(&self) -> bool {

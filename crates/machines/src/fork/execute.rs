@@ -15,6 +15,7 @@ use membership::capacity::ROOM_TIMEOUT;
 use membership::peers::MachineRequest;
 use membership::placing::{RoomSearch, name_of};
 use membership::{ClusterError, OperationError};
+use node::NodeError;
 use node::peers::{HOLDERS_MAX, PeerError};
 use node::service::Offer;
 use node::view::{image, us};
@@ -28,8 +29,8 @@ use super::remote::{Elevated, opens_provisional, send_to_member};
 use super::route::{Facts, Placement, Route, Stage, part, place_elsewhere, route};
 
 /// How long a fork waits for an image that no node has in memory. Nodes load their templates after they start.
-const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
-const LOAD_POLL_INTERVAL: Duration = Duration::from_millis(250);
+pub(crate) const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const LOAD_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for another node to apply the log up to now.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -260,18 +261,29 @@ impl Forks {
         key: &ImageKey,
         request: ForkRequest,
     ) -> Result<ForkAnswer, OperationError> {
-        let (member, image) = (self.local.member()?, &state.images[key]);
-        let request = if image.holders.get(&node).is_some_and(Holder::is_kept) {
-            part(state, None, key, node, request)
-        } else {
-            let sources: Vec<NodeId> = state.settled_and_up(image).take(HOLDERS_MAX).collect();
-            member.propose(None, Command::Open { key: key.clone(), node, sources: sources.clone() }).await?;
-            part(state, Some(&sources), key, node, request)
-        };
-        if node == member.node() {
+        let request = self.open_on(state, node, key, request).await?;
+        if node == self.local.id() {
             return Ok(with_node(self.start_here(request).await?, node));
         }
         self.start_on_other(caller, state, node, &request).await
+    }
+
+    /// Tells a member to open one of the cluster's images, unless it has it. Returns the request with which it forks the image.
+    pub(crate) async fn open_on(
+        &self,
+        state: &State,
+        node: NodeId,
+        key: &ImageKey,
+        request: ForkRequest,
+    ) -> Result<ForkRequest, OperationError> {
+        let image = state.images.get(key).ok_or_else(|| NodeError::UnknownImage { id: key.digest.to_string() })?;
+        if image.holders.get(&node).is_some_and(Holder::is_kept) {
+            return Ok(part(state, None, key, node, request));
+        }
+
+        let sources: Vec<NodeId> = state.settled_and_up(image).take(HOLDERS_MAX).collect();
+        self.local.member()?.propose(None, Command::Open { key: key.clone(), node, sources: sources.clone() }).await?;
+        Ok(part(state, Some(&sources), key, node, request))
     }
 
     /// Starts all children on another member that the user has named.
@@ -315,7 +327,7 @@ impl Forks {
     }
 
     /// Makes sure that a member can open the volumes of an offered image. A writer's versions are as new as its freeze.
-    async fn share_volumes(&self, state: &State, offer: &Offer, node: NodeId) -> Result<(), OperationError> {
+    pub(crate) async fn share_volumes(&self, state: &State, offer: &Offer, node: NodeId) -> Result<(), OperationError> {
         let facts = &offer.view.image.facts;
         let private = facts.volumes.iter().filter(|mount| mount.mode == Mode::CopyOnWrite);
         let digests: Vec<Digest> = private.map(|mount| mount.digest).collect();
@@ -390,7 +402,7 @@ fn merge(state: &State, parts: Vec<Part>, unplaced: Option<Failure>, began: Inst
 }
 
 /// Whether a fork failed because no node has the image in memory, even if the cluster's state still lists holders.
-fn is_not_loaded(error: &OperationError, state: &State, image: &ImageKey) -> bool {
+pub(crate) fn is_not_loaded(error: &OperationError, state: &State, image: &ImageKey) -> bool {
     let is_held = || state.images.get(image).is_some_and(|image| image.settled().next().is_some());
     // `Refused` comes from a holder that has restarted. `BadHolders` means that the cluster found no holder to name.
     let codes = [ErrorCode::UnknownImage, ErrorCode::Refused, ErrorCode::BadHolders].map(ErrorCode::as_str);

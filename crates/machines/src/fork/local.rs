@@ -14,11 +14,12 @@ use node::service::{ForkFrom, ForkSpec, check_count};
 use node::view::fork_answer;
 use node::{Class, MachineSettings, NodeAddress, NodeError};
 use tokio::time::Instant;
-use types::{Digest, FullName, MachineId, MemorySize, Name, NodeId, Tenant};
+use types::{Digest, FullName, ImageId, MachineId, MemorySize, Name, NodeId, Tenant};
 use uuid::Uuid;
 
 use super::first_command::FirstSteps;
 use super::{Forks, Gone, first_command};
+use crate::batch;
 
 const DEFAULT_MEMORY_BYTES: u64 = 64 << 20;
 const DEFAULT_VCPUS: u64 = 1;
@@ -87,7 +88,7 @@ impl Forks {
         })
     }
 
-    pub(super) async fn kill_children(&self, ids: Vec<MachineId>, why: &str) {
+    pub(crate) async fn kill_children(&self, ids: Vec<MachineId>, why: &str) {
         let children = ids.len();
         // A child that has already exited does not keep the others from being killed.
         let killed = self.local.host().run_mutating(move |service| Ok(service.machines().kill(&ids))).await;
@@ -144,14 +145,57 @@ impl Forks {
         self.start_in_room(spec, &|each| RoomRequest { count, each, priority: Priority::Normal, timeout: ROOM_TIMEOUT }).await
     }
 
-    /// Starts a machine that moves here, in the room that was kept for it, if any. The machine is stopped, so it does not wait.
-    pub(crate) async fn start_arrival(&self, spec: ForkSpec, room: Option<Room>) -> Result<ForkAnswer, OperationError> {
-        let Some(_room) = room else {
-            let request_for = |each| RoomRequest { count: 1, each, priority: Priority::Normal, timeout: Duration::ZERO };
-            return self.start_in_room(spec, &request_for).await;
+    /// Starts the machines of a group, each by a fork of one child with a known ID, and returns the ID of each one's image. They
+    /// are admitted as a whole: in the `room` that was kept for them, or else within `timeout`. After a failure, the caller must
+    /// end those that have started.
+    pub(crate) async fn start_together(
+        &self,
+        specs: Vec<ForkSpec>,
+        room: Option<Room>,
+        timeout: Duration,
+    ) -> Result<Vec<ImageId>, OperationError> {
+        let request_for = |each| RoomRequest { count: 1, each, priority: Priority::Normal, timeout };
+        let specs = match <[_; 1]>::try_from(specs) {
+            Ok([spec]) if room.is_none() => return Ok(vec![self.start_in_room(spec, &request_for).await?.image.id]),
+            Ok([spec]) => vec![Arc::new(spec)],
+            Err(specs) => specs.into_iter().map(Arc::new).collect(),
         };
 
-        Ok(self.local.host().run_mutating(move |service| Ok(fork_answer(service, service.fork(&spec)?))).await?)
+        let host = self.local.host();
+        let began = Instant::now();
+        let _permit = self.quotas.admit_together(&specs).await?;
+        let _room = match room {
+            Some(room) => room,
+            None => {
+                let mut request = request_for(self.claim_of_all(&specs).await?);
+                request.timeout = timeout.saturating_sub(began.elapsed());
+                Box::pin(self.local.member()?.reserve_or_request(request, || host.service().machines().taken())).await?
+            }
+        };
+
+        // A member that runs must not find its peers unreachable.
+        if specs.len() > 1 {
+            let all = specs.clone();
+            host.run_mutating(move |service| all.iter().try_for_each(|spec| service.machines().prepare_link(spec))).await?;
+        }
+        let fork = |spec: Arc<ForkSpec>| host.run_mutating(move |service| Ok(service.fork(&spec)?.image.facts.id));
+        Ok(batch::complete(specs.into_iter().map(fork)).await?)
+    }
+
+    /// Returns the resources that the children of these forks need together.
+    async fn claim_of_all(&self, specs: &[Arc<ForkSpec>]) -> Result<Resources, NodeError> {
+        let host = self.local.host();
+        let unopened = Vec::from_iter(specs.iter().filter(|spec| host.service().needs_image_for_claim(spec)).cloned());
+        self.open_images(unopened).await?;
+
+        let specs = specs.to_vec();
+        host.run_read_only(move |service| Ok(specs.iter().map(|spec| service.claim_of(spec)).sum())).await
+    }
+
+    /// Opens the images of these forks.
+    pub(crate) async fn open_images(&self, specs: Vec<Arc<ForkSpec>>) -> Result<(), NodeError> {
+        let open = |spec: Arc<ForkSpec>| self.local.host().run_mutating(move |service| service.amounts_of(&spec));
+        batch::complete(specs.into_iter().map(open)).await.map(drop)
     }
 
     /// Waits until the capacity lease has room for the successor of a machine, so that the machine need not wait while it is

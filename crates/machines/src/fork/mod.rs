@@ -49,6 +49,7 @@ use crate::locator::Locator;
 use crate::names::Reservation;
 use crate::networks::{self, Networks};
 use crate::programs::Programs;
+pub(crate) use execute::{LOAD_POLL_INTERVAL, LOAD_TIMEOUT, is_not_loaded};
 pub use local::check_amounts;
 pub(crate) use local::spec_of;
 pub use nat::{NatForkError, wants_internet};

@@ -33,7 +33,7 @@ impl Forks {
         let began = Instant::now();
         let mut refused_by = None;
         loop {
-            let node = match Box::pin(self.networks.home(tenant, &request.terms.networks, None)).await? {
+            let node = match Box::pin(self.networks.home(tenant, &request.terms.networks, &[])).await? {
                 Some(node) => node,
                 None => node_for_all(&*member.read().await?, &*member.loads().await, caller, request).unwrap_or(member.node()),
             };

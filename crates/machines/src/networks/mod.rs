@@ -10,16 +10,20 @@
 //!
 //! Of two such operations on different nodes, at least one sees the other's reservation or machine. If both see reservations, the
 //! node with the higher ID gives way.
+//!
+//! The networks of a group's copy have no records, and exist as long as they have members.
 
 mod survey;
+mod units;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::network_name::original_of;
 use api::wire::{CreateNetworkRequest, Network, NetworkJoin, NetworkMember, NetworksAnswer};
-use api::{Caller, ErrorCode};
+use api::{Caller, ErrorCode, NetworkName};
 use control::State;
 use control::command::{Command, Refusal};
 use control::state::format::WITH_KEY_REMOVAL;
@@ -29,22 +33,26 @@ use membership::{ClusterError, LocalNode, OperationError};
 use node::NodeError;
 use node::clock::unix_ms;
 use node::guest_network::random_private_address;
-use node::registry::Machine;
 use node::service::ForkSpec;
 use node::settings::Record;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-use types::{Digest, FullName, MachineId, Name, NodeId, Secret, Tenant};
+use types::{Digest, MachineId, Name, NodeId, Secret, Tenant};
 
 pub(crate) use survey::Reservation;
 use survey::{Member, Purpose, Survey, Surveyor};
 pub use survey::{NetworkRequest, NetworkUses};
+pub(crate) use units::Unit;
 
 /// The start of the keys of networks among a tenant's records.
 const KEY_PREFIX: &str = "farfork.network/";
 /// Time for which an operation waits for another that has reserved one of its networks, and the interval between its checks.
 pub(crate) const CONTENTION_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Time for which a machine waits to join a group while that is being copied, paused or moved, and the interval between its
+/// checks. An operation on a group waits as long for the machines that are joining it.
+const HOLD_TIMEOUT: Duration = Duration::from_secs(60);
+const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum number of a tenant's members on one node and among its paused machines. It is half of the private addresses.
 const MEMBERS_MAX: usize = 32_000;
 /// Maximum length of a label in a DNS name.
@@ -63,22 +71,22 @@ struct Stored {
     created_unix_ms: u64,
 }
 
-/// The machines that an operation is about to start.
-enum Arrivals {
+/// The machines that an operation is about to put on networks.
+enum Arrivals<'a> {
+    /// This many machines that have no address yet.
     New(u64),
-    /// A machine that continues, with its address.
-    Known(MachineId, Ipv4Addr),
+    /// A running machine that has an address.
+    Joining(MachineId, Ipv4Addr),
+    /// Machines that continue on the networks of their records.
+    Continuing(&'a [Record]),
 }
 
-impl Arrivals {
-    fn of(record: &Record) -> Self {
-        record.private_address.map_or(Self::New(1), |address| Self::Known(record.id, address))
-    }
-
-    fn machine(&self) -> Option<MachineId> {
+impl Arrivals<'_> {
+    fn machines(&self) -> Vec<MachineId> {
         match self {
-            Self::New(_) => None,
-            Self::Known(id, _) => Some(*id),
+            Self::New(_) => Vec::new(),
+            Self::Joining(id, _) => vec![*id],
+            Self::Continuing(records) => records.iter().map(|record| record.id).collect(),
         }
     }
 }
@@ -114,7 +122,8 @@ impl Networks {
         request: CreateNetworkRequest,
     ) -> Result<Network, OperationError> {
         let name = parse_name(caller, given)?;
-        if name.name.as_str().split('.').any(|label| label.len() > LABEL_BYTES_MAX) {
+        Name::parse(&name.name).map_err(NodeError::from)?;
+        if name.name.split('.').any(|label| label.len() > LABEL_BYTES_MAX) {
             let message = format!("the name of network {name} is too long for DNS");
             return Err(OperationError::new(ErrorCode::BadRequest, message, "use at most 63 characters"));
         }
@@ -122,14 +131,14 @@ impl Networks {
 
         let stored = Stored { is_internal: request.is_internal, created_unix_ms: unix_ms(std::time::SystemTime::now()) };
         let value = serde_json::to_string(&stored).expect("a network serializes to JSON");
-        if !self.change_record(&name, None, Some(value.into())).await? {
+        if !change_record(&self.local, &name.tenant, record_key(&name.name), None, Some(value.into())).await? {
             let remedy = "choose another name, or remove that network with `farfork network rm`";
             return Err(OperationError::new(ErrorCode::NameTaken, format!("network {name} already exists"), remedy));
         }
         Ok(view(&name, &stored, Vec::new()))
     }
 
-    /// Lists the caller's networks, with their members.
+    /// Lists the caller's networks and their copies, with their members.
     ///
     /// # Errors
     /// Fails outside a cluster, or without a quorum.
@@ -137,19 +146,26 @@ impl Networks {
         let request = NetworkRequest { tenant: caller.tenant().cloned(), networks: None };
         let survey = self.surveyor.survey(&request).await?;
         let state = self.local.member()?.read().await?;
-        let mut members = survey.members_by_network(survey::paused_members(&state, &request));
+        let mut members = survey.members_by_network(&survey::paused_members(&state, &request));
 
-        let mut networks = Vec::new();
+        let mut networks = BTreeMap::new();
         for tenant in state.records.bytes.keys().filter(|tenant| caller.sees(tenant)) {
             for (key, value) in state.records.with_prefix(tenant, KEY_PREFIX) {
                 // A client may have written any record.
                 let (Ok(name), Some(stored)) = (Name::parse(&key[KEY_PREFIX.len()..]), decode(value)) else { continue };
-                let name = FullName { tenant: tenant.clone(), name };
-                let own = members.remove(&(tenant.clone(), name.name.to_string())).unwrap_or_default();
-                networks.push(view(&name, &stored, own));
+                let name = NetworkName { tenant: tenant.clone(), name: name.into() };
+                let network = view(&name, &stored, members.remove(&name).unwrap_or_default());
+                networks.insert(name, network);
             }
         }
-        Ok(NetworksAnswer { networks, unheard: survey.silent.iter().map(|node| name_of(&state, *node)).collect() })
+        for (name, own) in members.into_iter().filter(|(name, _)| original_of(&name.name).is_some()) {
+            let stored = Stored { is_internal: is_copy_internal(&state, &name), created_unix_ms: oldest_unix_ms(&own) };
+            let network = view(&name, &stored, own);
+            networks.insert(name, network);
+        }
+
+        let unheard = survey.silent.iter().map(|node| name_of(&state, *node)).collect();
+        Ok(NetworksAnswer { networks: networks.into_values().collect(), unheard })
     }
 
     /// Removes a network that has no members.
@@ -158,17 +174,20 @@ impl Networks {
     /// Fails if it is not found or has members, if a node does not respond, or without a quorum.
     pub async fn remove_network(&self, caller: &Caller, given: &str) -> Result<Network, OperationError> {
         let name = parse_name(caller, given)?;
-        let request = NetworkRequest { tenant: Some(name.tenant.clone()), networks: Some([name.name.to_string()].into()) };
+        let request = NetworkRequest::of_network(&name);
         let _reservation = self.surveyor.reserve(&request, Purpose::Removal);
 
         // A machine that is being paused is in the log before it leaves its node, so the log is read last.
         let survey = self.surveyor.survey(&request).await?;
         let state = self.local.member()?.read().await?;
-        let (value, stored) = find(&state, &name.tenant, name.name.as_str())?;
+        let count = survey.with_paused(&survey::paused_members(&state, &request)).len();
+        if count > 0 && original_of(&name.name).is_some() {
+            let message = format!("network {name} is a copy, which exists as long as it has members");
+            return Err(OperationError::new(ErrorCode::NetworkInUse, message, "remove them with `farfork network kill`"));
+        }
+        let (value, stored) = find(&state, &name)?;
         survey.check_complete(&state)?;
 
-        let members = survey.members_by_network(survey::paused_members(&state, &request));
-        let count = members.get(&(name.tenant.clone(), name.name.to_string())).map_or(0, Vec::len);
         if count > 0 || survey.nodes_with(Purpose::Start).next().is_some() {
             let message = match count {
                 0 => format!("a machine is joining network {name}"),
@@ -179,8 +198,8 @@ impl Networks {
             return Err(OperationError::new(ErrorCode::NetworkInUse, message, remedy));
         }
 
-        if !self.change_record(&name, Some(value), None).await? {
-            return Err(unknown(&name.tenant, name.name.as_str()));
+        if !change_record(&self.local, &name.tenant, record_key(&name.name), Some(value), None).await? {
+            return Err(unknown(&name));
         }
         Ok(view(&name, &stored, Vec::new()))
     }
@@ -192,23 +211,24 @@ impl Networks {
     }
 
     /// Returns the node on which a member of these networks must run, if others have already chosen one. The result is only a
-    /// hint: that node decides. `machine` does not count. Fails if the members' node accepts no new machines.
+    /// hint: that node decides. `machines` do not count. Fails if the members' node accepts no new machines.
     pub(crate) async fn home(
         &self,
         tenant: &Tenant,
         joins: &[NetworkJoin],
-        machine: Option<MachineId>,
+        machines: &[MachineId],
     ) -> Result<Option<NodeId>, OperationError> {
         if joins.is_empty() {
             return Ok(None);
         }
         let request = NetworkRequest::of(tenant, joins);
-        if self.surveyor.uses_here(&request).holds(&request, machine) {
+        if self.surveyor.uses_here(&request).holds(&request, machines) {
             return self.check_home_is_open(self.local.id()).await.map(Some);
         }
 
         let survey = self.surveyor.survey(&request).await?;
-        match survey.running_members(machine).map(|(node, _)| node).min() {
+        let home = survey.running_members(machines).map(|(node, _)| node).min();
+        match home {
             Some(node) => self.check_home_is_open(node).await.map(Some),
             None => Ok(survey.nodes_with(Purpose::Start).min()),
         }
@@ -223,11 +243,11 @@ impl Networks {
 
         let name = name_of(&self.local.stale_state(), node);
         let message = format!("the other members of the private network run on node {name}, which is not accepting new work");
-        let remedy = "undrain or uncordon it, or pause all members and resume them on another node";
+        let remedy = "undrain or uncordon it, or move the members to another node with `farfork network move`";
         Err(OperationError::new(ErrorCode::Refused, message, remedy))
     }
 
-    /// Checks that the children of a fork may run on this node, and completes the fork with their addresses, their way out and a
+    /// Checks that the new children of a fork may run on this node, and completes the fork with their addresses, their way out and a
     /// reservation.
     pub(crate) async fn admit_fork(&self, spec: &mut ForkSpec) -> Result<(), OperationError> {
         if spec.settings.networks().is_empty() {
@@ -235,79 +255,126 @@ impl Networks {
         }
 
         let tenant = self.local.service().tenant_of(spec);
-        let arrivals = spec.settings.continued().map_or(Arrivals::New(spec.count), Arrivals::of);
-        let admission = Box::pin(self.admit(&tenant, spec.settings.networks(), arrivals)).await?;
-        // A machine from a backup may find another network under the same name, and must not gain a way out by that.
-        spec.network |= admission.has_way_out && spec.settings.continued().is_none();
+        let request = NetworkRequest::of(&tenant, spec.settings.networks());
+        let admission = Box::pin(self.admit(&tenant, request, Arrivals::New(spec.count))).await?;
+        spec.network |= admission.has_way_out;
         spec.settings.set_private_addresses(admission.addresses);
         spec.settings.reservation = Some(Arc::new(admission.reservation));
         Ok(())
     }
 
-    /// Checks that another machine may take the place of this one, on this node.
-    pub(crate) async fn admit_successor(&self, record: &Record) -> Result<Option<Reservation>, OperationError> {
-        if record.terms.networks.is_empty() {
-            return Ok(None);
-        }
-        Ok(Some(Box::pin(self.admit(&record.tenant, &record.terms.networks, Arrivals::of(record))).await?.reservation))
+    /// Checks that machines of one tenant may continue on this node: after a pause or a move, or in their successors.
+    pub(crate) async fn admit_continued(&self, records: &[Record]) -> Result<Option<Reservation>, OperationError> {
+        let Some(member) = records.iter().find(|record| !record.terms.networks.is_empty()) else { return Ok(None) };
+        let request = NetworkRequest::of(&member.tenant, records.iter().flat_map(|record| &record.terms.networks));
+        Ok(Some(Box::pin(self.admit(&member.tenant, request, Arrivals::Continuing(records))).await?.reservation))
     }
 
-    /// Checks that no other machine of this node shares a network with this one, which is about to move.
-    pub(crate) fn check_is_alone(&self, machine: &Machine) -> Result<(), OperationError> {
-        if machine.terms.networks.is_empty() {
-            return Ok(());
-        }
-
-        let id = machine.forked.id;
-        let request = NetworkRequest::of(&machine.tenant, &machine.terms.networks);
-        let uses = self.surveyor.uses_here(&request);
-        let Some(network) = uses.running_members(Some(id)).find_map(|member| request.shared_with(member)) else {
-            return Ok(());
+    /// Checks that a machine of this node may be on these networks, and returns its address. The reservation must be kept until
+    /// it is on them.
+    pub(crate) async fn admit_joining(
+        &self,
+        machine: &Record,
+        joins: &[NetworkJoin],
+    ) -> Result<(Ipv4Addr, Option<Reservation>), OperationError> {
+        let is_new = |join: &NetworkJoin| machine.terms.networks.iter().all(|own| own.name != join.name);
+        let arrivals = match machine.private_address {
+            Some(address) if !joins.iter().any(is_new) => return Ok((address, None)),
+            Some(address) => Arrivals::Joining(machine.id, address),
+            None => Arrivals::New(1),
         };
 
-        let message = format!("machine {id} shares the network {network} with other running machines");
-        let remedy = "pause all members; then resume one of them on the other node, and the others will follow it";
-        Err(OperationError::new(ErrorCode::NetworkElsewhere, message, remedy))
+        let admission = Box::pin(self.admit(&machine.tenant, NetworkRequest::of(&machine.tenant, joins), arrivals)).await?;
+        Ok((admission.addresses[0], Some(admission.reservation)))
     }
 
-    async fn admit(&self, tenant: &Tenant, joins: &[NetworkJoin], arrivals: Arrivals) -> Result<Admission, OperationError> {
+    /// Reserves the new networks of a group's copies, so that no operation takes a part of a copy for all of it.
+    pub(crate) fn reserve_copies(&self, tenant: &Tenant, specs: &[ForkSpec]) -> Reservation {
+        let request = NetworkRequest::of(tenant, specs.iter().flat_map(|spec| spec.settings.networks()));
+        self.surveyor.reserve(&request, Purpose::Start)
+    }
+
+    async fn admit(
+        &self,
+        tenant: &Tenant,
+        request: NetworkRequest,
+        arrivals: Arrivals<'_>,
+    ) -> Result<Admission, OperationError> {
         let member = self.local.member()?;
         check_upgraded(&member.consensus.stale())?;
-        let request = NetworkRequest::of(tenant, joins);
-        let reservation = self.surveyor.reserve(&request, Purpose::Start);
+        let reservation = self.reserve_start(&request).await?;
 
         // A member that runs here already keeps all others on this node, and keeps its networks from being removed.
-        if !self.surveyor.uses_here(&request).holds(&request, arrivals.machine()) {
-            self.wait_for_turn(&request, arrivals.machine()).await?;
+        let machines = arrivals.machines();
+        if !self.surveyor.uses_here(&request).holds(&request, &machines) {
+            self.wait_for_turn(&request, &machines).await?;
         }
 
         let state = member.read().await?;
-        let mut has_way_out = false;
-        for join in joins {
-            has_way_out |= !find(&state, tenant, &join.name)?.1.is_internal;
-        }
-
-        let everything = NetworkRequest { tenant: Some(tenant.clone()), networks: None };
+        let everything = NetworkRequest::of_tenant(tenant);
         let mut members = survey::paused_members(&state, &everything);
         members.extend(self.surveyor.uses_here(&everything).members);
-        members.retain(|member| Some(member.machine) != arrivals.machine());
-        check_distinct(&request, &members, &arrivals)?;
 
+        let mut has_way_out = false;
+        for name in request.networks.iter().flatten() {
+            let name = NetworkName { tenant: tenant.clone(), name: name.clone() };
+            let is_member = |member: &Member| member.networks.iter().any(|join| join.name == name.name);
+            let is_internal = match original_of(&name.name) {
+                None => find(&state, &name)?.1.is_internal,
+                Some(_) if matches!(arrivals, Arrivals::Continuing(_)) || members.iter().any(is_member) => {
+                    is_copy_internal(&state, &name)
+                }
+                Some(_) => return Err(unknown(&name)),
+            };
+            has_way_out |= !is_internal;
+        }
+
+        members.retain(|member| !machines.contains(&member.machine));
         let addresses = match arrivals {
-            Arrivals::New(count) => reservation.choose_addresses(|reserved| unused_addresses(count, &members, reserved))?,
-            Arrivals::Known(_, address) => reservation.choose_addresses(|_| Ok(vec![address]))?,
+            Arrivals::New(count) => {
+                check_distinct(&request, &members, None)?;
+                reservation.choose_addresses(|reserved| unused_addresses(count, &members, reserved))?
+            }
+            Arrivals::Joining(id, address) => {
+                check_distinct(&request, &members, Some((address, id)))?;
+                reservation.choose_addresses(|_| Ok(vec![address]))?
+            }
+            Arrivals::Continuing(records) => {
+                for record in records {
+                    let own = NetworkRequest::of(tenant, &record.terms.networks);
+                    check_distinct(&own, &members, record.private_address.zip(Some(record.id)))?;
+                }
+                reservation.choose_addresses(|_| Ok(records.iter().filter_map(|record| record.private_address).collect()))?
+            }
         };
         Ok(Admission { reservation, addresses, has_way_out })
     }
 
+    /// Reserves networks for new members, once no operation holds their group.
+    async fn reserve_start(&self, request: &NetworkRequest) -> Result<Reservation, OperationError> {
+        let began = Instant::now();
+        loop {
+            let reservation = self.surveyor.reserve(request, Purpose::Start);
+            if !self.surveyor.is_reserved(request, Purpose::Hold) {
+                return Ok(reservation);
+            }
+
+            drop(reservation);
+            if began.elapsed() > HOLD_TIMEOUT {
+                return Err(contended());
+            }
+            tokio::time::sleep(HOLD_POLL_INTERVAL).await;
+        }
+    }
+
     /// Waits until no other node has members of these networks or may start some, and no node is removing one of them.
-    async fn wait_for_turn(&self, request: &NetworkRequest, machine: Option<MachineId>) -> Result<(), OperationError> {
+    async fn wait_for_turn(&self, request: &NetworkRequest, machines: &[MachineId]) -> Result<(), OperationError> {
         let own = self.local.id();
         let began = Instant::now();
         loop {
             let survey = self.surveyor.survey(request).await?;
             let state = self.local.stale_state();
-            check_no_members_elsewhere(&survey, &state, request, own, machine)?;
+            check_no_members_elsewhere(&survey, &state, request, own, machines)?;
             survey.check_complete(&state)?;
 
             let rival = survey.nodes_with(Purpose::Start).filter(|node| *node != own).min();
@@ -319,35 +386,44 @@ impl Networks {
                 return Err(OperationError::new(ErrorCode::NetworkElsewhere, message, ELSEWHERE_REMEDY));
             }
             if began.elapsed() > CONTENTION_TIMEOUT {
-                let message = "another request is still changing the members of the same private network";
-                return Err(OperationError::new(ErrorCode::Busy, message, "retry when it has finished"));
+                return Err(contended());
             }
             tokio::time::sleep(RETRY_DELAY).await;
-        }
-    }
-
-    /// Replaces a network's record. Returns `false` if it does not have the value `old`.
-    async fn change_record(&self, name: &FullName, old: Option<&Secret>, new: Option<Secret>) -> Result<bool, OperationError> {
-        let old = old.map(|value| Digest::of(value.expose().as_bytes()));
-        let change = RecordChange { key: record_key(name.name.as_str()), old, new };
-        match self.local.member()?.propose(None, Command::Records(name.tenant.clone(), vec![change])).await {
-            Err(ClusterError::Refused(Refusal::RecordChanged)) => Ok(false),
-            outcome => Ok(outcome.map(|_| true)?),
         }
     }
 }
 
 const ELSEWHERE_REMEDY: &str =
-    "connected machines run on one node: omit --on, or pause the members of one network and resume them beside the others";
+    "connected machines run on one node: omit --on, or bring them together with `farfork move` or `farfork network move`";
+
+/// Replaces one of a tenant's records. Returns `false` if it does not have the value `old`.
+pub(crate) async fn change_record(
+    local: &LocalNode,
+    tenant: &Tenant,
+    key: String,
+    old: Option<&Secret>,
+    new: Option<Secret>,
+) -> Result<bool, OperationError> {
+    let change = RecordChange { key, old: old.map(|value| Digest::of(value.expose().as_bytes())), new };
+    match local.member()?.propose(None, Command::Records(tenant.clone(), vec![change])).await {
+        Err(ClusterError::Refused(Refusal::RecordChanged)) => Ok(false),
+        outcome => Ok(outcome.map(|_| true)?),
+    }
+}
+
+fn contended() -> OperationError {
+    let message = "another request is still changing the members of the same private network";
+    OperationError::new(ErrorCode::Busy, message, "retry when it has finished")
+}
 
 fn check_no_members_elsewhere(
     survey: &Survey,
     state: &State,
     request: &NetworkRequest,
     own: NodeId,
-    machine: Option<MachineId>,
+    machines: &[MachineId],
 ) -> Result<(), OperationError> {
-    for (node, member) in survey.running_members(machine).filter(|(node, _)| *node != own) {
+    for (node, member) in survey.running_members(machines).filter(|(node, _)| *node != own) {
         if let Some(network) = request.shared_with(member) {
             let message = format!("the members of network {network} run on node {}", name_of(state, node));
             return Err(OperationError::new(ErrorCode::NetworkElsewhere, message, ELSEWHERE_REMEDY));
@@ -356,14 +432,14 @@ fn check_no_members_elsewhere(
     Ok(())
 }
 
-/// Checks that the arriving machines, and all that they can reach, have different addresses. Addresses are random, and unique on
-/// the node that has chosen them, so only machines from different nodes can fail this.
-fn check_distinct(request: &NetworkRequest, members: &[Member], arrivals: &Arrivals) -> Result<(), OperationError> {
-    let mut owners = std::collections::BTreeMap::new();
-    if let Arrivals::Known(id, address) = arrivals {
-        owners.insert(*address, *id);
-    }
-
+/// Checks that an arriving machine, and all that it can reach, have different addresses. Addresses are random, and unique on the
+/// node that has chosen them, so only machines from different nodes, and copies of one machine, can fail this.
+fn check_distinct(
+    request: &NetworkRequest,
+    members: &[Member],
+    arrival: Option<(Ipv4Addr, MachineId)>,
+) -> Result<(), OperationError> {
+    let mut owners = BTreeMap::from_iter(arrival);
     for member in members.iter().filter(|member| member.is_running && request.shared_with(member).is_some()) {
         if let Some(other) = owners.insert(member.address, member.machine).filter(|other| *other != member.machine) {
             let message = format!("machines {other} and {} have the same private address {}", member.machine, member.address);
@@ -385,7 +461,7 @@ fn unused_addresses(count: u64, members: &[Member], reserved: &BTreeSet<Ipv4Addr
 /// Removes the tenant from the names of the networks that a machine of `tenant` is to join.
 pub(crate) fn unqualify(tenant: &Tenant, joins: &mut [NetworkJoin]) -> Result<(), OperationError> {
     for join in joins {
-        let name = FullName::parse_of(&join.name, tenant).map_err(NodeError::from)?;
+        let name = NetworkName::parse_of(&join.name, tenant).map_err(NodeError::from)?;
         if name.tenant != *tenant {
             let message = format!("no network {} in the machine's tenant {tenant}", join.name);
             return Err(OperationError::new(
@@ -394,41 +470,52 @@ pub(crate) fn unqualify(tenant: &Tenant, joins: &mut [NetworkJoin]) -> Result<()
                 "machines join only networks of their own tenant",
             ));
         }
-        join.name = name.name.to_string();
+        join.name = name.name;
     }
     Ok(())
 }
 
-fn parse_name(caller: &Caller, given: &str) -> Result<FullName, OperationError> {
-    let name = FullName::parse_of(given, &caller.tenant().cloned().unwrap_or_default()).map_err(NodeError::from)?;
+/// Parses the name of one of the caller's networks.
+pub(crate) fn parse_name(caller: &Caller, given: &str) -> Result<NetworkName, OperationError> {
+    let name = NetworkName::parse_of(given, &caller.tenant().cloned().unwrap_or_default()).map_err(NodeError::from)?;
     caller.tenant_for(Some(name.tenant.as_str()))?;
     Ok(name)
 }
 
 /// Older nodes cannot read the records of paused members.
-fn check_upgraded(state: &State) -> Result<(), ClusterError> {
+pub(crate) fn check_upgraded(state: &State) -> Result<(), ClusterError> {
     check_format(state, WITH_KEY_REMOVAL, "private networks")
 }
 
-fn find<'a>(state: &'a State, tenant: &Tenant, name: &str) -> Result<(&'a Secret, Stored), OperationError> {
-    let value = state.records.values.get(&(tenant.clone(), record_key(name)));
-    value.and_then(|value| Some((&**value, decode(value)?))).ok_or_else(|| unknown(tenant, name))
+fn find<'a>(state: &'a State, name: &NetworkName) -> Result<(&'a Secret, Stored), OperationError> {
+    let value = state.records.values.get(&(name.tenant.clone(), record_key(&name.name)));
+    value.and_then(|value| Some((&**value, decode(value)?))).ok_or_else(|| unknown(name))
+}
+
+/// A copy gives new members a way out only as long as its original does.
+fn is_copy_internal(state: &State, copy: &NetworkName) -> bool {
+    let Some(original) = original_of(&copy.name) else { return true };
+    let original = NetworkName { tenant: copy.tenant.clone(), name: original.to_owned() };
+    find(state, &original).ok().is_none_or(|(_, stored)| stored.is_internal)
+}
+
+/// Returns the time at which the first of these machines was created, which its ID begins with.
+fn oldest_unix_ms(members: &[NetworkMember]) -> u64 {
+    members.first().map_or(0, |member| member.machine.as_uuid().as_u64_pair().0 >> 16)
 }
 
 fn decode(value: &Secret) -> Option<Stored> {
     serde_json::from_str(value.expose()).ok()
 }
 
-fn unknown(tenant: &Tenant, name: &str) -> OperationError {
-    let shown =
-        Name::parse(name).map_or_else(|_| name.to_owned(), |name| FullName { tenant: tenant.clone(), name }.to_string());
+fn unknown(name: &NetworkName) -> OperationError {
     let remedy = "`farfork network ls` lists networks, and `farfork network create` creates one";
-    OperationError::new(ErrorCode::UnknownNetwork, format!("no network {shown}"), remedy)
+    OperationError::new(ErrorCode::UnknownNetwork, format!("no network {name}"), remedy)
 }
 
-fn view(name: &FullName, stored: &Stored, members: Vec<NetworkMember>) -> Network {
+fn view(name: &NetworkName, stored: &Stored, members: Vec<NetworkMember>) -> Network {
     Network {
-        name: name.name.to_string(),
+        name: name.name.clone(),
         tenant: name.tenant.to_string(),
         is_internal: stored.is_internal,
         created_unix_ms: stored.created_unix_ms,

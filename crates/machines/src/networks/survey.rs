@@ -5,8 +5,8 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::ErrorCode;
-use api::wire::{Lifecycle, NetworkJoin, NetworkMember};
+use api::wire::{GroupMember, Lifecycle, NetworkJoin, NetworkMember};
+use api::{ErrorCode, NetworkName};
 use control::State;
 use membership::labels::NETWORK;
 use membership::peers::{Call, Message};
@@ -38,8 +38,24 @@ impl Message for NetworkRequest {
 }
 
 impl NetworkRequest {
-    pub(super) fn of(tenant: &Tenant, joins: &[NetworkJoin]) -> Self {
-        Self { tenant: Some(tenant.clone()), networks: Some(joins.iter().map(|join| join.name.clone()).collect()) }
+    pub(super) fn of<'a>(tenant: &Tenant, joins: impl IntoIterator<Item = &'a NetworkJoin>) -> Self {
+        Self { tenant: Some(tenant.clone()), networks: Some(joins.into_iter().map(|join| join.name.clone()).collect()) }
+    }
+
+    pub(super) fn of_network(network: &NetworkName) -> Self {
+        Self { tenant: Some(network.tenant.clone()), networks: Some([network.name.clone()].into()) }
+    }
+
+    pub(super) fn of_tenant(tenant: &Tenant) -> Self {
+        Self { tenant: Some(tenant.clone()), networks: None }
+    }
+
+    /// Whether the request asks for a machine. That for all networks includes the machines that have only an address.
+    fn selects(&self, member: &Member) -> bool {
+        match &self.networks {
+            Some(_) => self.shared_with(member).is_some(),
+            None => self.tenant.as_ref().is_none_or(|tenant| *tenant == member.tenant),
+        }
     }
 
     /// Returns one of the requested networks that a machine is on.
@@ -64,12 +80,12 @@ pub struct NetworkUses {
 }
 
 impl NetworkUses {
-    pub(super) fn running_members(&self, except: Option<MachineId>) -> impl Iterator<Item = &Member> {
-        self.members.iter().filter(move |member| member.is_running && Some(member.machine) != except)
+    pub(super) fn running_members<'a>(&'a self, except: &'a [MachineId]) -> impl Iterator<Item = &'a Member> {
+        self.members.iter().filter(move |member| member.is_running && !except.contains(&member.machine))
     }
 
     /// Whether each of the requested networks has a member here, other than `except`, that is not about to leave.
-    pub(super) fn holds(&self, request: &NetworkRequest, except: Option<MachineId>) -> bool {
+    pub(super) fn holds(&self, request: &NetworkRequest, except: &[MachineId]) -> bool {
         let staying: Vec<&Member> = self.running_members(except).filter(|member| member.is_staying).collect();
         let has_member =
             |network: &String| staying.iter().flat_map(|member| &member.networks).any(|join| join.name == *network);
@@ -80,27 +96,41 @@ impl NetworkUses {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Member {
     pub(super) machine: MachineId,
-    tenant: Tenant,
+    pub(super) tenant: Tenant,
     name: Option<String>,
-    networks: Vec<NetworkJoin>,
+    service: String,
+    pub(super) networks: Vec<NetworkJoin>,
     pub(super) address: Ipv4Addr,
     pub(super) is_running: bool,
     /// Whether the machine is running, and is not being paused, moved or replaced.
     is_staying: bool,
+    /// The value that the machine shares with the others of its paused group.
+    pub(super) paused_with: Option<Uuid>,
 }
 
 impl Member {
-    /// Returns a machine that is not running, if it is a member of any network.
+    /// Returns a machine that is not running, if it has a private address.
     fn of(record: Record) -> Option<Self> {
         Some(Self {
             machine: record.id,
             address: record.private_address?,
+            service: record.namesake().service(&record.terms),
             tenant: record.tenant,
             name: record.name.as_ref().map(ToString::to_string),
             networks: record.terms.networks,
             is_running: false,
             is_staying: false,
+            paused_with: record.paused_with,
         })
+    }
+
+    /// Returns the networks that the machine is on.
+    pub(super) fn network_names(&self) -> impl Iterator<Item = NetworkName> {
+        self.networks.iter().map(|join| NetworkName { tenant: self.tenant.clone(), name: join.name.clone() })
+    }
+
+    pub(super) fn view(&self, node: Option<NodeId>) -> GroupMember {
+        GroupMember { service: self.service.clone(), machine: self.machine, node, address: self.address }
     }
 }
 
@@ -109,6 +139,8 @@ impl Member {
 pub(super) enum Purpose {
     Start,
     Removal,
+    /// An operation on a whole group, which no machine may join meanwhile. It concerns only the group's node.
+    Hold,
 }
 
 struct Reserved {
@@ -151,7 +183,7 @@ pub(super) struct Survey {
 }
 
 impl Survey {
-    pub(super) fn running_members(&self, except: Option<MachineId>) -> impl Iterator<Item = (NodeId, &Member)> {
+    pub(super) fn running_members<'a>(&'a self, except: &'a [MachineId]) -> impl Iterator<Item = (NodeId, &'a Member)> {
         self.uses.iter().flat_map(move |(node, uses)| uses.running_members(except).map(|member| (*node, member)))
     }
 
@@ -160,25 +192,30 @@ impl Survey {
         self.uses.iter().filter(move |(_, uses)| uses.reserved_for.contains(&purpose)).map(|(node, _)| *node)
     }
 
-    /// Returns the members of each network, oldest first. A machine that is being moved, paused or resumed appears once.
-    pub(super) fn members_by_network(&self, paused: Vec<Member>) -> BTreeMap<(Tenant, String), Vec<NetworkMember>> {
+    /// Returns all members with their nodes, oldest first. A machine that is being moved, paused or resumed appears once.
+    pub(super) fn with_paused<'a>(&'a self, paused: &'a [Member]) -> Vec<(Option<NodeId>, &'a Member)> {
         let mut machines: BTreeMap<MachineId, (Option<NodeId>, &Member)> =
             paused.iter().map(|member| (member.machine, (None, member))).collect();
         for (node, uses) in &self.uses {
             machines.extend(uses.members.iter().map(|member| (member.machine, (member.is_running.then_some(*node), member))));
         }
+        machines.into_values().collect()
+    }
 
-        let mut networks: BTreeMap<(Tenant, String), Vec<NetworkMember>> = BTreeMap::new();
-        for (machine, (node, member)) in machines {
+    /// Returns the members of each network, oldest first.
+    pub(super) fn members_by_network(&self, paused: &[Member]) -> BTreeMap<NetworkName, Vec<NetworkMember>> {
+        let mut networks: BTreeMap<NetworkName, Vec<NetworkMember>> = BTreeMap::new();
+        for (node, member) in self.with_paused(paused) {
             for NetworkJoin { name, aliases } in &member.networks {
                 let view = NetworkMember {
-                    machine,
+                    machine: member.machine,
                     name: member.name.clone(),
+                    service: member.service.clone(),
                     aliases: aliases.clone(),
                     address: member.address,
                     node,
                 };
-                networks.entry((member.tenant.clone(), name.clone())).or_default().push(view);
+                networks.entry(NetworkName { tenant: member.tenant.clone(), name: name.clone() }).or_default().push(view);
             }
         }
         networks
@@ -210,21 +247,32 @@ impl Surveyor {
         Reservation { id, all: Arc::clone(&self.reservations) }
     }
 
+    /// Returns whether this node has a reservation of one of these networks, for this purpose.
+    pub(super) fn is_reserved(&self, networks: &NetworkRequest, purpose: Purpose) -> bool {
+        self.reservations.lock().values().any(|of| of.purpose == purpose && networks.overlaps(&of.networks))
+    }
+
     pub(super) fn uses_here(&self, request: &NetworkRequest) -> NetworkUses {
         // Reservations are read first: one is released only after its machines have been registered.
         let reservations = self.reservations.lock();
         let reserved_for = reservations.values().filter(|of| request.overlaps(&of.networks)).map(|of| of.purpose).collect();
         drop(reservations);
 
+        let mut members = self.running_here();
+        members.extend(SavedMachine::unrecorded(&self.local).into_iter().filter_map(|saved| Member::of(saved.record)));
+
+        members.retain(|member| request.selects(member));
+        NetworkUses { members, reserved_for }
+    }
+
+    /// Returns the members of all tenants that run on this node.
+    pub(super) fn running_here(&self) -> Vec<Member> {
         let mut members = Vec::new();
         for machine in self.local.service().machines().members() {
             let is_staying = machine.is_live() && machine.lifecycle == Lifecycle::Running;
             members.extend(Member::of(machine.record()).map(|member| Member { is_running: true, is_staying, ..member }));
         }
-        members.extend(SavedMachine::unrecorded(&self.local).into_iter().filter_map(|saved| Member::of(saved.record)));
-
-        members.retain(|member| request.shared_with(member).is_some());
-        NetworkUses { members, reserved_for }
+        members
     }
 
     pub(super) async fn survey(&self, request: &NetworkRequest) -> Result<Survey, OperationError> {
@@ -259,5 +307,5 @@ pub(super) fn paused_members(state: &State, request: &NetworkRequest) -> Vec<Mem
             && paused.record.expose().contains("\"private_address\"")
     });
     let members = likely.filter_map(|paused| Member::of(record_of(paused).ok()?));
-    members.filter(|member| request.shared_with(member).is_some()).collect()
+    members.filter(|member| request.selects(member)).collect()
 }
