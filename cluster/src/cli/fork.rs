@@ -102,7 +102,7 @@ pub struct Arguments {
     #[arg(long, conflicts_with = "guest")]
     network: bool,
     /// Join this private network (`farfork network`), which also gives internet access unless it is internal; may be repeated
-    #[arg(long, value_name = "NETWORK", value_parser = full_name, conflicts_with = "guest")]
+    #[arg(long, value_name = "NETWORK", value_parser = super::names::network, conflicts_with = "guest")]
     join: Vec<String>,
     /// Additional DNS name of the children on all networks that they join; may be repeated
     #[arg(long, value_name = "NAME", requires = "join", conflicts_with = "guest")]

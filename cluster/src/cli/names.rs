@@ -2,8 +2,8 @@
 
 use types::{Digest, FullName, Name, NameError, Tenant};
 
-use api::rules::machine_name;
-use api::{NodeAddress, ShortId, ShortIdError};
+use api::rules::{docker_name, machine_name};
+use api::{NetworkName, NodeAddress, ShortId, ShortIdError};
 
 /// Validates the value of `--on`: a node name, a node ID or `HOST:PORT`.
 pub(super) fn node_or_address(text: &str) -> Result<String, String> {
@@ -56,6 +56,17 @@ pub(super) fn id_digest_or_name(text: &str) -> Result<String, String> {
 /// tenant.
 pub(super) fn full_name(text: &str) -> Result<String, NameError> {
     FullName::parse(text).map(|_| text.to_owned())
+}
+
+/// Like [`full_name`], for a private network or its copy.
+pub(super) fn network(text: &str) -> Result<String, NameError> {
+    NetworkName::parse_of(text, &Tenant::default_tenant()).map(|_| text.to_owned())
+}
+
+/// Like [`network`], but also accepts the name that a network has in the Docker API, which may be longer and have capitals.
+pub(super) fn any_network(text: &str) -> Result<String, NameError> {
+    let is_dockers = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
+    network(text).or_else(|error| if is_dockers { Ok(docker_name(text)) } else { Err(error) })
 }
 
 /// Validates an ID or an ID suffix.

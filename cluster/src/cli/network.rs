@@ -3,34 +3,36 @@
 use std::collections::BTreeSet;
 use std::process::ExitCode;
 
+use api::NetworkName;
 use api::client::ClientError;
-use api::wire::{CreateNetworkRequest, Failure, Network, NetworkMember};
+use api::wire::{CreateNetworkRequest, Failure, Network, NetworkJoin, NetworkMember, SetNetworksRequest};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use types::NodeId;
 
 use super::error::CliError;
 use super::fork::finish_partial;
-use super::names::full_name;
+use super::names::{self, full_name};
 use super::node_names::NodeNames;
 use super::output::{ids, one_line, or_dash, short, table};
-use super::{Context, size};
+use super::{Context, groups, size};
 
 /// Maximum number of members that a row of the table names.
 const MEMBERS_SHOWN: usize = 8;
 
-/// Create, list and remove private networks
+/// Manage private networks, and branch, pause, move or snapshot the machines on them together
 ///
-/// Machines join a network with `farfork fork --join`. Members reach one another by name and by alias, and run on one node. They
-/// also have internet access, unless all their networks are internal. Needs a cluster whose nodes have --guest-router or
-/// --guest-nat.
+/// Machines join a network with `farfork fork --join` or `farfork network connect`. Members reach one another by name and by alias,
+/// and run on one node. They also have internet access, unless all their networks are internal. The running machines that networks
+/// connect are a group. Needs a cluster whose nodes have --guest-router or --guest-nat.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   farfork network create shop
   farfork fork docker://redis --join shop --alias cache
   farfork fork python --join shop --name app     # reaches the first as `cache`
-  farfork network ls")]
+  farfork network ls
+  farfork network branch shop                    # copies both, with their connection")]
 pub struct Arguments {
     #[command(subcommand)]
     command: Command,
@@ -64,9 +66,40 @@ enum Command {
     #[command(after_help = "Examples:\n  farfork network rm shop\n  farfork network rm $(farfork network ls -q)")]
     Rm {
         /// Names of the networks
-        #[arg(value_name = "NETWORK", value_parser = full_name, required = true)]
+        #[arg(value_name = "NETWORK", value_parser = names::network, required = true)]
         names: Vec<String>,
     },
+    /// Put a running machine on a private network, or replace its aliases there
+    ///
+    /// The machine also gets internet access, unless the network is internal. It must run on the node of the other members.
+    #[command(
+        after_help = "Examples:\n  farfork network connect shop app\n  farfork network connect shop a3d9e37c --alias cache"
+    )]
+    Connect {
+        /// Name of the network
+        #[arg(value_name = "NETWORK", value_parser = names::any_network)]
+        network: String,
+        /// Name or ID of the machine
+        #[arg(value_name = "MACHINE", value_parser = names::machine)]
+        machine: String,
+        /// Additional DNS name of the machine on this network; may be repeated
+        #[arg(long, value_name = "NAME")]
+        alias: Vec<String>,
+    },
+    /// Take a running machine off a private network
+    ///
+    /// The machine keeps its address, its other networks and its internet access.
+    #[command(after_help = "Example:\n  farfork network disconnect shop app")]
+    Disconnect {
+        /// Name of the network
+        #[arg(value_name = "NETWORK", value_parser = names::any_network)]
+        network: String,
+        /// Name or ID of the machine
+        #[arg(value_name = "MACHINE", value_parser = names::machine)]
+        machine: String,
+    },
+    #[command(flatten)]
+    Group(groups::Command),
 }
 
 /// Output of `farfork network rm`.
@@ -90,6 +123,52 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
             print_networks(&answer.raw, &answer.value.networks, quiet, context).await
         }
         Command::Rm { names } => remove(names, context).await,
+        Command::Connect { network, machine, alias } => connect(&network, &machine, alias, context).await,
+        Command::Disconnect { network, machine } => disconnect(&network, &machine, context).await,
+        Command::Group(command) => groups::run(command, context).await,
+    }
+}
+
+async fn connect(given: &str, machine: &str, aliases: Vec<String>, context: &Context) -> Result<ExitCode, CliError> {
+    let (network, mut networks) = networks_of(machine, given, context).await?;
+    let is_meant = |other: &&Network| other.name == network.name && other.tenant == network.tenant.as_str();
+    let all = context.client.networks().await?.value.networks;
+    let has_way_out = all.iter().find(is_meant).is_some_and(|other| !other.is_internal).then_some(true);
+
+    match networks.iter_mut().find(|join| join.name == network.name) {
+        Some(join) => join.aliases = aliases,
+        None => networks.push(NetworkJoin { name: given.to_owned(), aliases }),
+    }
+    let answer = context.client.set_networks(machine, &SetNetworksRequest { networks, has_way_out }).await?;
+
+    let address = or_dash(answer.value.address.map(|address| address.to_string()));
+    context.output.answer(&answer.raw, || format!("{machine} is on {given}, at {address}\n"))?;
+    Ok(types::ExitCode::Ok.into())
+}
+
+async fn disconnect(given: &str, machine: &str, context: &Context) -> Result<ExitCode, CliError> {
+    let (network, mut networks) = networks_of(machine, given, context).await?;
+    let Some(position) = networks.iter().position(|join| join.name == network.name) else {
+        let remedy = format!("`farfork show {machine}` lists its networks");
+        return Err(CliError::Usage { message: format!("machine {machine} is not on network {given}"), remedy });
+    };
+    networks.remove(position);
+
+    let answer = context.client.set_networks(machine, &SetNetworksRequest { networks, has_way_out: None }).await?;
+    context.output.answer(&answer.raw, || format!("{machine} has left {given}\n"))?;
+    Ok(types::ExitCode::Ok.into())
+}
+
+/// Returns the network that `given` names in a machine's tenant, and the networks that the machine is on.
+async fn networks_of(machine: &str, given: &str, context: &Context) -> Result<(NetworkName, Vec<NetworkJoin>), CliError> {
+    let described = context.client.machine(machine).await?.value.machine;
+    let tenant: types::Tenant = described.tenant.parse().unwrap_or_default();
+    match NetworkName::parse_of(given, &tenant) {
+        Ok(network) if network.tenant == tenant => Ok((network, described.networks)),
+        _ => Err(CliError::Usage {
+            message: format!("network {given} does not belong to the machine's tenant {tenant}"),
+            remedy: "machines join only networks of their own tenant".to_owned(),
+        }),
     }
 }
 

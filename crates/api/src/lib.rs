@@ -7,7 +7,7 @@
 //! | [`code`] | error codes that programs match on |
 //! | [`status`] | the HTTP status of each error code |
 //! | [`client`] | one method per route, over a Unix socket or HTTPS |
-//! | [`short_id`], [`address`] | IDs and node addresses as users write them |
+//! | [`short_id`], [`address`], [`network_name`] | IDs, node addresses and private networks as users write them |
 //! | [`placeholders`] | `{index}`, `{input}` and `{input.NAME}` in jobs |
 //! | [`rules`] | limits and derived values on which clients and nodes must agree |
 //! | [`browser`] | checks of the origin of a browser's request |
@@ -18,6 +18,7 @@ pub mod browser;
 pub mod caller;
 pub mod client;
 pub mod code;
+pub mod network_name;
 pub mod placeholders;
 pub mod rules;
 pub mod short_id;
@@ -28,6 +29,7 @@ pub use address::{AddressError, NodeAddress};
 pub use caller::{Caller, Denied, Who};
 pub use client::{Client, segment};
 pub use code::ErrorCode;
+pub use network_name::NetworkName;
 pub use short_id::{ShortId, ShortIdError};
 
 /// Version of this build. In a package it also has the time of the commit: `0.1.0+20261223.093000`.

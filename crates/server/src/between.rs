@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use ::node::NodeError;
 use ::node::events::{Page, Range};
 use ::node::settings::Record;
-use api::wire::{JobHere, LogQuery};
+use api::wire::{Group, JobHere, LogQuery};
 use axum::Json;
 use axum::extract::{Extension, Path, Request, State as Shared};
 use axum::http::StatusCode;
@@ -15,6 +15,7 @@ use control::state::JobId;
 use jobs::calls::OutputsRequest;
 use jobs::keeper::{Copies, MESSAGE_BYTES_MAX};
 use jobs::payload::PAYLOAD_BYTES_MAX;
+use machines::groups::CopyRequest;
 use machines::history::HistoryRequest;
 use machines::names::{NameRequest, NameUses};
 use machines::networks::{NetworkRequest, NetworkUses};
@@ -109,9 +110,19 @@ pub(crate) async fn handle_machine_request(
 /// Performs a step of a diff, merge or move.
 pub(crate) async fn handle_history_request(
     Shared(app): Shared<App>,
-    JsonBody(request): JsonBody<HistoryRequest>,
+    LargeJsonBody(request, turn): LargeJsonBody<HistoryRequest>,
 ) -> Result<Json<Option<Record>>, ApiError> {
+    drop(turn);
     Ok(Json(app.services().history_requests.handle_history_request(request).await?))
+}
+
+/// Starts copies of a group. The request has the history of each member.
+pub(crate) async fn start_copies(
+    Shared(app): Shared<App>,
+    LargeJsonBody(request, turn): LargeJsonBody<CopyRequest>,
+) -> Result<Json<Vec<Group>>, ApiError> {
+    drop(turn);
+    Ok(Json(app.services().copies.start_for_member(request).await?))
 }
 
 /// Reports a tenant's resources on this node.

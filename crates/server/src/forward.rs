@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use api::Caller;
 use axum::body::{Body, BodyDataStream};
-use axum::extract::{Request, State as Shared};
+use axum::extract::{FromRequestParts, MatchedPath, Request, State as Shared};
 use axum::http::{Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::Response;
@@ -17,6 +17,7 @@ use types::NodeId;
 use super::app::App;
 use super::audit_log::ClientGone;
 use super::error::ApiError;
+use super::extract::PathText;
 use super::upgrade::relay_upgrade;
 
 /// Time for which the rest of a refused upload is read.
@@ -77,6 +78,28 @@ pub(crate) async fn to_machines_node(Shared(app): Shared<App>, mut request: Requ
             Ok(response)
         }
     }
+}
+
+/// Middleware that forwards a request about a running group to the node of its members.
+pub(crate) async fn to_groups_node(Shared(app): Shared<App>, request: Request, next: Next) -> Result<Response, ApiError> {
+    let route = request.extensions().get::<MatchedPath>().map(MatchedPath::as_str);
+    let operation = route.and_then(|route| route.strip_prefix("/v1/networks/{name}/"));
+    // Any node resumes or kills a group.
+    let needs_members = operation.is_some_and(|operation| ["branch", "pause", "move", "snapshot"].contains(&operation));
+    if !needs_members || request.method() != Method::POST || request.extensions().get::<Forwarded>().is_some() {
+        return Ok(next.run(request).await);
+    }
+
+    let (mut parts, body) = request.into_parts();
+    let PathText(network) = PathText::from_request_parts(&mut parts, &app).await?;
+    let caller = parts.extensions.get::<Caller>().expect("the connection adds the caller to each request").clone();
+    let mut request = Request::from_parts(parts, body);
+    let Some(node) = app.services().networks.node_of_group(&caller, &network).await? else {
+        return Ok(next.run(request).await);
+    };
+
+    request.extensions_mut().insert(Lane::Long);
+    forward(&app, node, &caller, request).await
 }
 
 /// Forwards a request to another node. If that node accepts an HTTP upgrade, then relays bytes between it and the client.

@@ -21,6 +21,7 @@
 //! | `admit`, `audit_log`, `forward` | middleware: authorization, the audit log, forwarding to other nodes |
 //! | `app` | state that handlers share |
 //! | `machines`, `kill`, `pause`, `history`, [`images`], `templates`, `archive`, `push`, `volumes`, `jobs`, `job_tasks` | handlers for machines, images, volumes and jobs |
+//! | `networks`, `groups` | handlers for private networks, and for the groups of machines that they connect |
 //! | `programs`, `files`, `terminal`, `events` | handlers for what runs in machines, and for events |
 //! | `tenants`, `cluster`, `facts`, `node`, `store`, `trust`, `users`, `audit` | handlers for administration |
 //! | `between` | handlers for requests between nodes |
@@ -48,6 +49,7 @@ mod facts;
 mod files;
 mod forward;
 mod gateway;
+mod groups;
 mod guest_claims;
 mod history;
 pub mod images;

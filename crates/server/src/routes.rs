@@ -7,6 +7,7 @@ use std::any::Any;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
+use ::machines::groups::CopyRequest;
 use ::machines::history::HistoryRequest;
 use ::machines::names::NameRequest;
 use ::machines::networks::NetworkRequest;
@@ -39,8 +40,8 @@ use super::app::App;
 use super::error::ApiError;
 use super::{
     archive, audit, audit_log, backups, between, builds, cluster, dashboard, description, events, facts, files, forward,
-    history, images, job_tasks, jobs, kill, machines, names, networks, node, pause, programs, push, store, templates, tenants,
-    terminal, trust, users, volumes,
+    groups, history, images, job_tasks, jobs, kill, machines, names, networks, node, pause, programs, push, store, templates,
+    tenants, terminal, trust, users, volumes,
 };
 
 const READ: Need = Need::Level(Level::Read);
@@ -120,6 +121,16 @@ fn declare_routes() -> Routes {
     routes.public(READ, routes!(networks::list));
     routes.public(SUBMIT, routes!(networks::create));
     routes.public(SUBMIT, routes!(networks::remove));
+    routes.public(SUBMIT, routes!(networks::set));
+    routes.public(SUBMIT, routes!(groups::branch_group));
+    routes.public(SUBMIT, routes!(groups::pause_group));
+    routes.public(SUBMIT, routes!(groups::resume_group));
+    routes.public(SUBMIT, routes!(groups::move_group));
+    routes.public(SUBMIT, routes!(groups::kill_group));
+    routes.public(ADMIN, routes!(groups::snapshot_group));
+    routes.public(READ, routes!(groups::list_snapshots));
+    routes.public(SUBMIT, routes!(groups::fork_snapshot));
+    routes.public(ADMIN, routes!(groups::remove_snapshot));
     routes.public(READ, routes!(store::usage));
     routes.public(READ, routes!(store::objects));
     routes.public(ADMIN, routes!(store::collect));
@@ -179,6 +190,7 @@ fn declare_routes() -> Routes {
     routes.internal(Need::Node, Method::POST, DirectoryRequest::PATH, post(between::directory));
     routes.internal(Need::Node, Method::POST, NameRequest::PATH, post(between::names));
     routes.internal(Need::Node, Method::POST, NetworkRequest::PATH, post(between::networks));
+    routes.internal(Need::Node, Method::POST, CopyRequest::PATH, post(between::start_copies));
     // This route accepts any HTTP method. Every method requires the rights declared here for POST.
     routes.internal(Need::Node, Method::POST, e2b::FORWARDED_PATH, any(between::gateway));
     routes.internal(Need::Node, Method::PUT, "/v1/between/outputs", put(between::keep_outputs));
@@ -254,6 +266,7 @@ pub(crate) fn router(app: App) -> Router {
     let routes = table();
     let router = with_fallbacks(routes.router.clone().into())
         .layer(middleware::from_fn_with_state(app.clone(), forward::to_machines_node))
+        .layer(middleware::from_fn_with_state(app.clone(), forward::to_groups_node))
         .layer(middleware::from_fn_with_state(app.clone(), names::of_machines))
         .layer(middleware::map_request(forward::discarding_unread))
         .layer(middleware::from_fn_with_state(app.clone(), names::of_nodes))

@@ -51,7 +51,10 @@ pub use jobs::{
 };
 pub use lifecycle::Lifecycle;
 pub use machine::{EndedBecause, LifetimeRequest, Listed, Machine, MachineAnswer, MachinesAnswer, MachinesQuery, State};
-pub use network::{CreateNetworkRequest, Network, NetworkJoin, NetworkMember, NetworksAnswer};
+pub use network::{
+    CopiesAnswer, CopyGroupRequest, CreateNetworkRequest, Group, GroupMember, GroupSnapshot, GroupSnapshotsAnswer, Joined,
+    Network, NetworkJoin, NetworkMember, NetworksAnswer, ResumeGroupRequest, SetNetworksRequest,
+};
 pub use programs::{
     DirectoryAnswer, Encoding, EvalAnswer, EvalRequest, ExecAnswer, ExecRequest, FileEntry, FileQuery, OutputEvent,
     TerminalControl, TerminalQuery,

@@ -211,6 +211,7 @@ fn disable_guards() {
             "verification" => Guard::Verification,
             "presence-on-exists" => Guard::PresenceOnExists,
             "workers-watch" => Guard::WorkerKeepsUserfaultfd,
+            "common-pause" => Guard::CommonPause,
             other => panic!("unknown guard in FARFORK_TEST_WITHOUT: {other}"),
         });
     }
