@@ -52,6 +52,54 @@ fn real_postgres_gives_each_fork_its_own_database() {
 }
 
 #[test]
+fn real_postgres_and_its_client_commit_an_open_transaction_in_each_copy() {
+    with_forks("postgres", |node, _, _| {
+        let file = node.path().join("postgres.img");
+        node.json(&["kill", "--all"]);
+        node.export("postgres", &file);
+        let mut cluster = Cluster::unstarted("transaction", 2);
+        cluster.node_args = vec![linux::cpu(), "--guest-router".to_owned()];
+        let cluster = cluster.joined(1);
+        let node = cluster.node(0);
+        node.json(&["template", "import", "postgres", file.to_str().unwrap()]);
+
+        node.json(&["network", "create", "shop", "--internal"]);
+        let [db, app] = ["db", "app"].map(|name| {
+            ids(&node.json(&["fork", "postgres", "--name", name, "--join", "shop", "--on", "node-0"])["children"]).remove(0)
+        });
+        let listen = "echo 'host all all 10.240.0.0/16 trust' >>/etc/postgresql/15/main/pg_hba.conf \
+                      && pg_conftool 15 main set listen_addresses '*' \
+                      && setsid pg_ctlcluster 15 main restart </dev/null >/dev/null 2>&1";
+        linux::sh(node, &db, listen);
+
+        // The client opens the pipe for writing too, so that it never reads an end.
+        linux::sh(node, &app, "mkfifo /in && touch /out; setsid psql -h db -Atq -v ON_ERROR_STOP=1 <>/in >/out 2>&1 &");
+        let ask = |client: &str, statements: &str, marker: &str| {
+            linux::sh(node, client, &format!("echo \"{statements}; SELECT '{marker}', pg_backend_pid();\" 1<>/in"));
+            let find = || linux::sh(node, client, &format!("grep -e '^{marker}|' -e ERROR -e error /out || true"));
+            linux::in_time("the server has responded", || !find().is_empty());
+            find().strip_prefix(marker).unwrap_or_else(|| panic!("{}", find())).to_owned()
+        };
+        let backend = ask(&app, "BEGIN; INSERT INTO notes (body) VALUES ('before')", "open");
+
+        let branched = node.json(&["network", "branch", "shop", "--on", "node-1"]);
+        let copy = |service: &str| {
+            let members = branched["copies"][0]["members"].as_array().unwrap();
+            members.iter().find(|member| member["service"] == service).unwrap()["machine"].as_str().unwrap().to_owned()
+        };
+        let groups = [(app, db, "original"), (copy("app"), copy("db"), "copy")];
+        for (client, _, row) in &groups {
+            let statements = format!("INSERT INTO notes (body) VALUES ('{row}'); COMMIT");
+            assert_eq!(ask(client, &statements, "committed"), backend, "the {row} has its first connection");
+        }
+        for (_, server, row) in &groups {
+            let rows = linux::sh(node, server, "psql -Atc 'SELECT body FROM notes ORDER BY id'");
+            assert_eq!(rows, format!("from the fixture\nbefore\n{row}"));
+        }
+    });
+}
+
+#[test]
 fn real_chromium_opens_a_page_in_one_fork() {
     with_forks("chromium", |node, one, other| {
         linux::sh(node, one, "curl -sf -X PUT 'http://127.0.0.1:9222/json/new?data:text/html,<title>forked</title>'");

@@ -12,6 +12,7 @@ mod diffs;
 mod disk_cache;
 mod disks;
 mod exec;
+mod groups;
 mod history;
 mod http;
 mod images;

@@ -251,24 +251,24 @@ fn assert_concurrent_first_forks_meet(world: &World, network: &str) {
     node.json(&["kill", "--all"]);
 }
 
-fn address_of(member: &Guest<'_>) -> String {
+pub(super) fn address_of(member: &Guest<'_>) -> String {
     member.node.json(&["show", &member.id])["machine"]["private_address"].as_str().unwrap().to_owned()
 }
 
 /// Returns a field of each member of a network, oldest first.
-fn member_field(node: &Node, network: &str, field: &str) -> Vec<Value> {
+pub(super) fn member_field(node: &Node, network: &str, field: &str) -> Vec<Value> {
     let listed = node.json(&["network", "ls"]);
     let network = listed["networks"].as_array().unwrap().iter().find(|listed| listed["name"] == network).unwrap();
     network["members"].as_array().unwrap().iter().map(|member| member[field].clone()).collect()
 }
 
 /// Runs a command line that must succeed, and returns its JSON output.
-fn run(node: &Node, line: &str) -> Value {
+pub(super) fn run(node: &Node, line: &str) -> Value {
     node.json(&words(line))
 }
 
 /// Runs a command line that must fail, and returns the code of its error.
-fn refusal(node: &Node, line: &str) -> String {
+pub(super) fn refusal(node: &Node, line: &str) -> String {
     let output = node.cli(&words(&format!("{line} --output json")));
     assert_eq!(output.code, Some(4), "{output:?}");
 

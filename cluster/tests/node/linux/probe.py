@@ -186,3 +186,33 @@ class Reader:
         except OSError as error:
             return errno.errorcode[error.errno]
         return self.wait()
+
+
+class Stream:
+    """Sends numbered blocks to an echo server without a break, and checks that each comes back once and in order."""
+
+    def __init__(self, host):
+        self.client = connect(host, timeout=None)
+        self.count = 0
+        self.error = None
+        threading.Thread(target=self.run).start()
+
+    def run(self):
+        echoed = self.client.makefile("rb")
+        try:
+            while not self.error:
+                block = (b"%015d\n" % self.count) * 64
+                self.client.sendall(block)
+                if echoed.read(len(block)) != block:
+                    self.error = f"block {self.count} is wrong"
+                self.count += 1
+        except OSError as error:
+            self.error = errno.errorcode[error.errno]
+
+    def state(self, timeout=TIMEOUT_S):
+        """Waits for ten more blocks. Returns `flowing`, `stalled`, or an error."""
+        goal = self.count + 10
+        deadline = time.monotonic() + timeout
+        while self.count < goal and not self.error and time.monotonic() < deadline:
+            time.sleep(0.01)
+        return self.error or ("flowing" if self.count >= goal else "stalled")

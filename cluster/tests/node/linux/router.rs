@@ -164,7 +164,7 @@ fn assert_loss_is_repaired(world: &World, guest: &Guest<'_>) {
 }
 
 /// Returns the node's child that runs the router.
-fn router_of(node: &Node) -> Option<Pid> {
+pub(super) fn router_of(node: &Node) -> Option<Pid> {
     let parent = node.pid().as_raw_nonzero().to_string();
     let mut processes = fs::read_dir("/proc").unwrap().flatten();
     processes.find_map(|process| {

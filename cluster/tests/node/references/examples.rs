@@ -184,6 +184,22 @@ pub(super) const SECTIONS: [(&str, &[Example]); 14] = [
         &[
             runs("networks_create", &["ask /v1/networks/backend -X PUT -d '{\"is_internal\": true}' | jq .is_internal"]),
             runs("networks_list", &["ask /v1/networks | jq '.networks | map(.name)'"]),
+            shown(
+                "networks_set",
+                &["ask /v1/machines/db/networks -d '{\"networks\":[{\"name\":\"backend\",\"aliases\":[\"store\"]}]}'"],
+            ),
+            shown(
+                "networks_branch_group",
+                &["ask /v1/networks/backend/branch -d '{\"count\":2}' | jq '.copies | map(.network)'"],
+            ),
+            shown("networks_pause_group", &["ask /v1/networks/backend/pause -X POST"]),
+            shown("networks_resume_group", &["ask /v1/networks/backend/resume -d '{}'"]),
+            shown("networks_move_group", &["ask /v1/networks/backend/move -d '{\"to\":\"node-2\"}'"]),
+            shown("networks_snapshot_group", &["ask /v1/networks/backend/snapshot -d '{\"name\":\"seeded\"}'"]),
+            runs("networks_list_snapshots", &["ask /v1/network-snapshots"]),
+            shown("networks_fork_snapshot", &["ask /v1/network-snapshots/seeded/fork -d '{}'"]),
+            shown("networks_remove_snapshot", &["ask /v1/network-snapshots/seeded -X DELETE"]),
+            runs("networks_kill_group", &["ask /v1/networks/backend/kill -X POST"]),
             runs("networks_remove", &["ask /v1/networks/backend -X DELETE | jq .name"]),
         ],
     ),

@@ -1,9 +1,9 @@
 //! An engine whose guests have one number as their memory. Its images and volumes are in a real store, and reach other hosts
-//! if the source's membership permits it. It checks the invariants of machines and volumes as they start.
+//! if the source's membership permits it. It checks the invariants of machines, volumes and groups as they start.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::net::UnixStream;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, OnceLock};
@@ -16,8 +16,10 @@ use node::engine::{
     Machines, OpenSpec, PoolFacts, Residency, Store as NamedImages, Usage,
 };
 use node::guest::template::{BuildSpec, Stage};
+use node::guest_network::{Link, Membership, Plug, Rules};
 use node::volumes::Volume;
 use parking_lot::Mutex;
+use serde_json::json;
 use store::{Origin, Store, StoreError, StoredImage, Wanted};
 use types::volume::{Mode, Mount};
 use types::{
@@ -154,6 +156,20 @@ impl SimulatedEngine {
         }
     }
 
+    fn check_members_share_a_host(&self) {
+        let mut hosts = BTreeMap::new();
+        for process in self.world.processes() {
+            let mut members = process.service.machines().members();
+            members.retain(|member| process.engine.memory_of(member.forked.id).is_some());
+            for join in members.iter().flat_map(|member| &member.terms.networks) {
+                if let Some(other) = hosts.insert(join.name.clone(), process.host).filter(|other| *other != process.host) {
+                    self.world
+                        .violate(format!("members of network {} run on the hosts {other} and {}", join.name, process.host));
+                }
+            }
+        }
+    }
+
     fn add_image(&self, stored: Arc<StoredImage>) -> ImageFacts {
         let id = ImageId::from_uuid(Uuid::now_v7());
         let facts = facts(&self.world, id, &stored);
@@ -192,6 +208,23 @@ impl Machines for SimulatedEngine {
         self.with_guest(machine, |_| ()).map(|()| self.world.agents.connect())
     }
 
+    fn has_guest_network(&self) -> bool {
+        true
+    }
+
+    fn make_link(&self, rules: Option<&Rules>, membership: Option<Membership>) -> Result<Plug, EngineError> {
+        let address = membership.map_or(Ipv4Addr::UNSPECIFIED, |membership| membership.address);
+        let guest = rules.map(|_| json!({ "Routed": 0 }));
+        let link = json!({ "guest": guest, "address": address, "prefix": 16, "gateway": address, "in_router": null });
+        let descriptor = File::open("/dev/null").unwrap().into();
+        Ok(Plug { link: serde_json::from_value(link).unwrap(), descriptor, framing: vm::Framing::Batched })
+    }
+
+    fn plug(&self, machine: MachineId, plug: Plug) -> Result<Link, EngineError> {
+        self.check_members_share_a_host();
+        self.with_guest(machine, |_| plug.link)
+    }
+
     fn set_running(&self, machine: MachineId, is_to_run: bool) -> Result<(), EngineError> {
         // Another writer may have come while this one was stopped.
         if let Some(volume) =
@@ -201,6 +234,7 @@ impl Machines for SimulatedEngine {
         }
         self.with_guest(machine, |guest| guest.is_running = is_to_run)?;
         self.check_one_place(machine);
+        self.check_members_share_a_host();
         Ok(())
     }
 
@@ -446,7 +480,7 @@ fn cpu() -> CpuProfile {
 }
 
 fn facts(world: &World, id: ImageId, stored: &StoredImage) -> ImageFacts {
-    let devices = Devices::Linux { disk: Some(disk_size()), network: false, balloon: false, volumes: true };
+    let devices = Devices::Linux { disk: Some(disk_size()), network: true, balloon: false, volumes: true };
     let bytes = types::EXTENT_SIZE;
     ImageFacts {
         id,

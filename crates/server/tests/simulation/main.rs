@@ -12,7 +12,7 @@
 //! | `observer` | checks the catalog's deletions, and plants bugs |
 //! | `clients`, `http` | the requests of users |
 //! | `run` | the faults, and the checks after they have stopped |
-//! | `scripts` | races, refusals, a backup and a recovery, without random faults |
+//! | `scripts` | races, refusals, a backup, a recovery and groups, with chosen faults |
 //! | `scale` | counts of messages in clusters of different sizes |
 //!
 //! A seed fixes the whole run. A failure prints the events that led to it; `FARFORK_LOG` adds the nodes' logs.
@@ -203,6 +203,16 @@ mod scripted {
     #[test]
     fn volume_follows_its_writer_and_keeps_the_writes_of_others() {
         assert_passes(Script::Volumes);
+    }
+
+    #[test]
+    fn group_is_one_unit_in_every_operation() {
+        assert_passes(Script::Groups);
+    }
+
+    #[test]
+    fn faults_split_no_group_and_leave_no_partial_copy() {
+        assert_passes(Script::GroupFaults);
     }
 }
 

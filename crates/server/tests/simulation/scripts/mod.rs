@@ -1,9 +1,10 @@
 //! Scripts for races and procedures that random requests would rarely produce. The seed chooses their hosts and their timing.
 //!
-//! The network loses nothing here, so every refusal is definite and must have changed nothing.
+//! The network loses nothing unless a script says so, so every refusal is definite and must have changed nothing.
 
 mod backups;
 pub(crate) mod capacity;
+mod groups;
 mod keys;
 mod machines;
 mod recovery;
@@ -46,6 +47,8 @@ pub(crate) enum Script {
     Evacuation,
     Keys,
     Volumes,
+    Groups,
+    GroupFaults,
 }
 
 pub(crate) async fn run(world: Arc<World>, script: Script) -> Outcome {
@@ -76,6 +79,8 @@ pub(crate) async fn run(world: Arc<World>, script: Script) -> Outcome {
             Script::Volumes => world.process(host).run(volumes::follow_their_writer).await,
             Script::Backup => world.process(0).run(backups::back_up_and_restore).await,
             Script::Stops => stops::lose_the_quorum(&world, host).await,
+            Script::Groups => groups::stay_together(&world, host).await,
+            Script::GroupFaults => groups::survive_faults(&world).await,
             Script::Recovery => recovery::lose_the_majority(&world).await,
         }
     };
