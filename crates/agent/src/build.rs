@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize};
 /// If the kernel's command line sets this variable, /run and /tmp stay on the disk, so that files written there become part of
 /// the image.
 pub const BUILD_MODE: &str = "FARFORK_BUILD";
+/// Like [`BUILD_MODE`], for the template of containers. Agents before revision 12 ignore it.
+pub const CONTAINER_MODE: &str = "FARFORK_CONTAINER";
 /// First component of an archive entry whose source is a file.
 pub const FILE_PREFIX: &str = "f";
 /// First component of an archive entry whose source is a directory.
@@ -49,6 +51,12 @@ pub enum BuildRequest {
     },
     /// Undoes all mounts, and deletes the mount points that were created and the staging directories.
     Unmount,
+    /// Sends the files of the disk as an ordinary tar archive in `Data` messages, without mounts and without the files that
+    /// farfork has put there. Needs revision 12.
+    PackDisk,
+    /// Lists the same files in `Data` messages. Each is a word with its metadata, a space, its path without the leading slash,
+    /// and a NUL byte. The word changes with the file, but not with the entries of a directory. Needs revision 12.
+    ListDisk,
 }
 
 /// Where and how an archive is unpacked. Missing directories are created.

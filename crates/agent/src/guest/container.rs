@@ -11,7 +11,7 @@ use rustix::net::{AddressFamily, SocketType};
 use rustix::process::{Resource, Rlimit, setrlimit};
 
 use super::{etc, log};
-use crate::build::BUILD_MODE;
+use crate::build::{BUILD_MODE, CONTAINER_MODE};
 
 /// Per-process limit on open files. The soft limit is lower than Docker's former 1,048,576, because some programs close every
 /// possible file descriptor at startup.
@@ -90,13 +90,13 @@ fn mount_scratch_directories() -> io::Result<()> {
             fs::create_dir(directory).map_err(|error| context(directory, error))?;
         }
     }
-    let is_build = std::env::var_os(BUILD_MODE).is_some();
-    if !is_build {
+    let is_on_disk = [BUILD_MODE, CONTAINER_MODE].iter().any(|mode| std::env::var_os(mode).is_some());
+    if !is_on_disk {
         mount_scratch("/run", None)?;
     }
     mount_scratch("/dev/shm", Some(0o1777))?;
     let disk = rustix::fs::statvfs("/tmp")?;
-    if is_build || disk.f_bavail * disk.f_frsize > ram {
+    if is_on_disk || disk.f_bavail * disk.f_frsize > ram {
         fs::set_permissions("/tmp", Permissions::from_mode(0o1777))?;
     } else {
         mount_scratch("/tmp", Some(0o1777))?;

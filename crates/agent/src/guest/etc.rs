@@ -14,6 +14,9 @@ pub(super) const HOSTNAME: &str = "/etc/hostname";
 const RESOLVER: &str = "/etc/resolv.conf";
 /// Comment that marks the agent's own line in /etc/hosts. The agent rewrites that line after each fork.
 const OWN_LINE: &str = "# farfork";
+/// The lines in /etc/hosts between which those of a container stand.
+const CONTAINER_BEGIN: &str = "# container: begin\n";
+const CONTAINER_END: &str = "# container: end\n";
 /// Maximum number of earlier hostnames kept in /etc/hosts after repeated forks, for programs that have cached an old name.
 const ANCESTORS_MAX: usize = 16;
 
@@ -22,6 +25,41 @@ pub(super) fn set_hostname(name: &str) -> io::Result<()> {
     rustix::system::sethostname(name.as_bytes())?;
     replace(HOSTNAME, format!("{name}\n").as_bytes())?;
     replace(HOSTS, &hosts_with(&fs::read(HOSTS).unwrap_or_default(), name))
+}
+
+/// Sets the hostname of a container, and replaces its lines in /etc/hosts. The hostname is a loopback address unless a line names it.
+pub(super) fn set_container_names(name: &str, lines: &[String]) -> io::Result<()> {
+    rustix::system::sethostname(name.as_bytes())?;
+    replace(HOSTNAME, format!("{name}\n").as_bytes())?;
+
+    let mut lines = lines.to_vec();
+    if !lines.iter().any(|line| line.split_whitespace().any(|word| word == name)) {
+        lines.push(format!("127.0.1.1\t{name}"));
+    }
+    set_container_hosts(&lines)
+}
+
+/// Replaces a container's lines in /etc/hosts.
+pub(super) fn set_container_hosts(lines: &[String]) -> io::Result<()> {
+    replace(HOSTS, &with_container_lines(&fs::read(HOSTS).unwrap_or_default(), lines))
+}
+
+fn with_container_lines(old: &[u8], lines: &[String]) -> Vec<u8> {
+    let mut kept: Vec<&[u8]> = old.split_inclusive(|byte| *byte == b'\n').collect();
+    let position = |marker: &str| kept.iter().position(|line| *line == marker.as_bytes());
+    if let Some((begin, end)) = position(CONTAINER_BEGIN).zip(position(CONTAINER_END)).filter(|(begin, end)| begin < end) {
+        kept.drain(begin..=end);
+    }
+
+    let mut new = kept.concat();
+    if lines.is_empty() {
+        return new;
+    }
+    if new.last().is_some_and(|byte| *byte != b'\n') {
+        new.push(b'\n');
+    }
+    new.extend(format!("{CONTAINER_BEGIN}{}\n{CONTAINER_END}", lines.join("\n")).bytes());
+    new
 }
 
 fn hosts_with(old: &[u8], name: &str) -> Vec<u8> {
@@ -110,6 +148,16 @@ mod tests {
                         127.0.1.1 m-2 m-1 guest # farfork\n";
         assert_eq!(String::from_utf8(second).unwrap(), expected);
         assert_eq!(hosts_with(b"127.0.0.1\tlocalhost\r\n", "guest"), b"127.0.0.1\tlocalhost\r\n127.0.1.1 guest # farfork\n");
+    }
+
+    #[test]
+    fn lines_of_a_container_are_replaced_and_leave_no_trace() {
+        let first = with_container_lines(b"127.0.0.1 localhost", &["192.0.2.1\tone".to_owned()]);
+        let edited = [&first[..], b"192.0.2.9 own\n"].concat();
+        let second = String::from_utf8(with_container_lines(&edited, &["192.0.2.2\ttwo".to_owned()])).unwrap();
+
+        assert!(second.contains("192.0.2.2\ttwo\n") && !second.contains("192.0.2.1"), "{second}");
+        assert_eq!(with_container_lines(second.as_bytes(), &[]), b"127.0.0.1 localhost\n192.0.2.9 own\n");
     }
 
     #[test]

@@ -13,6 +13,7 @@ use vsock::VsockStream;
 
 use super::attached::Attached;
 use super::controls::Inbox;
+use super::isolation::Isolation;
 use super::main_process::MainProcess;
 use super::reaper::pid_of;
 use super::response::{failed, refused, respond};
@@ -29,7 +30,7 @@ pub(super) fn run(
     inbox: Option<&Inbox<'_>>,
     program: &Exec,
 ) -> Result<(), FrameError> {
-    match start(guest, program) {
+    match start(guest, program, &Isolation::default()) {
         Ok(Running::Detached(pid)) => send(stream, &FromAgent::Started { pid }),
         Ok(Running::Attached(program)) => {
             let mut attached = Attached::new(program);
@@ -68,7 +69,8 @@ pub(super) fn start_main(guest: &Guest, program: &Exec) -> io::Result<()> {
         return Err(exists());
     }
     let user = program.user.as_deref().map(user).transpose()?;
-    let main = MainProcess::start(&guest.reaper, &guest.oom, command(guest, program, user.as_ref(), None)?, console()?)?;
+    let command = command(guest, program, user.as_ref(), None, &Isolation::default())?;
+    let main = MainProcess::start(&guest.reaper, &guest.oom, command, console()?)?;
     guest.main.set(main).map_err(|_| exists())
 }
 
@@ -120,8 +122,9 @@ enum Running {
 }
 
 /// Starts a program that is not detached.
-pub(super) fn start_attached(guest: &Guest, program: &Exec) -> io::Result<Program> {
-    match start(guest, program)? {
+pub(super) fn start_attached(guest: &Guest, program: &Exec, isolation: &Isolation) -> io::Result<Program> {
+    let _pid_namespace = isolation.enter_pid_namespace()?;
+    match start(guest, program, isolation)? {
         Running::Attached(program) => Ok(program),
         Running::Detached(_) => Err(io::Error::other("a detached program has no streams")),
     }
@@ -130,7 +133,7 @@ pub(super) fn start_attached(guest: &Guest, program: &Exec) -> io::Result<Progra
 /// Starts a program whose output goes to the console, and returns its PID. `cgroup` is the `cgroup.procs` of its group.
 pub(super) fn start_detached(guest: &Guest, program: &Exec, cgroup: Option<File>) -> io::Result<i32> {
     let user = program.user.as_deref().map(user).transpose()?;
-    let mut command = command(guest, program, user.as_ref(), cgroup)?;
+    let mut command = command(guest, program, user.as_ref(), cgroup, &Isolation::default())?;
     let console = console()?;
     command.stdin(Stdio::null()).stdout(console.try_clone()?).stderr(console).process_group(0);
     let (child, _end) = guest.reaper.spawn(&mut command)?;
@@ -138,12 +141,12 @@ pub(super) fn start_detached(guest: &Guest, program: &Exec, cgroup: Option<File>
     Ok(pid_of(&child))
 }
 
-fn start(guest: &Guest, program: &Exec) -> io::Result<Running> {
+fn start(guest: &Guest, program: &Exec, isolation: &Isolation) -> io::Result<Running> {
     if program.is_detached {
         return start_detached(guest, program, None).map(Running::Detached);
     }
-    let user = program.user.as_deref().map(user).transpose()?;
-    let mut command = command(guest, program, user.as_ref(), None)?;
+    let user = isolation.user(program.user.as_deref())?;
+    let mut command = command(guest, program, user.as_ref(), None, isolation)?;
     // Give the pipes or terminal to the program's user. Otherwise the program could not reopen them through /dev/stdout.
     let owner = user.map(|user| Uid::from_raw(user.uid));
     if let Some((rows, columns)) = program.terminal {
@@ -182,8 +185,14 @@ fn start(guest: &Guest, program: &Exec) -> io::Result<Running> {
     Ok(Running::Attached(Program { pid: pid_of(&child), end, input, outputs: outputs.map(Some), terminal: None }))
 }
 
-/// Builds the command with its environment, working directory, user and cgroup.
-fn command(guest: &Guest, program: &Exec, user: Option<&User>, cgroup: Option<File>) -> io::Result<Command> {
+/// Builds the command with its environment, working directory, user, cgroup and mount namespace.
+fn command(
+    guest: &Guest,
+    program: &Exec,
+    user: Option<&User>,
+    cgroup: Option<File>,
+    isolation: &Isolation,
+) -> io::Result<Command> {
     let (name, arguments) = program.arguments.split_first().ok_or_else(|| io::Error::other("no program specified"))?;
     // If the program runs as the container image's default user, the image's variables (such as `HOME`) override those derived
     // from /etc/passwd.
@@ -195,25 +204,28 @@ fn command(guest: &Guest, program: &Exec, user: Option<&User>, cgroup: Option<Fi
         environment.insert(0, ("HOSTNAME".to_owned(), rustix::system::uname().nodename().to_string_lossy().into_owned()));
     }
     let directory = program.directory.as_deref().unwrap_or("/");
-    if let Err(error) = std::fs::metadata(directory) {
+    if let Err(error) = isolation.metadata(Path::new(directory)) {
         return Err(io::Error::new(error.kind(), WorkingDirectory { path: directory.to_owned(), source: error }));
     }
     let mut command = match user {
-        None => {
+        None if !isolation.has_namespaces() => {
             let search = environment.iter().rfind(|(name, _)| name == "PATH").map_or("", |(_, value)| value);
             lookup::program(name, search, Path::new(directory))
         }
-        // Whether the user may execute a file can only be checked after switching to that user, so leave the lookup to
-        // `execvp`.
-        Some(_) => Command::new(name),
+        // Whether the user may execute a file can only be checked after switching to that user and namespace, so leave the
+        // lookup to `execvp`.
+        _ => Command::new(name),
     };
+
+    // This needs root, so it precedes the change of user.
+    isolation.enter_directory(&mut command, directory)?;
     if let Some(cgroup) = cgroup {
         sys::in_cgroup(&mut command, cgroup);
     }
     if let Some(user) = user {
         sys::as_user(&mut command, user.uid, user.gid, user.groups.clone());
     }
-    command.args(arguments).env_clear().envs(environment).current_dir(directory);
+    command.args(arguments).env_clear().envs(environment);
     Ok(command)
 }
 

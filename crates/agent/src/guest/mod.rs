@@ -26,6 +26,7 @@ mod files;
 mod freezer;
 mod gate;
 mod identity;
+mod isolation;
 mod keeper;
 mod links;
 mod lookup;
@@ -155,6 +156,7 @@ pub fn main() -> ExitCode {
         trust: trust::Trust::default(),
     };
     let guest = Arc::new(guest);
+    guest.workload.belong_to(&guest);
     if let Err(error) = power::listen(Arc::clone(&guest)) {
         log(&format!("cannot handle signals, so only `poweroff -f` ends the machine: {error}"));
     }

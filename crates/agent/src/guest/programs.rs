@@ -10,14 +10,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::io::Errno;
-use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use rustix::process::{Pid, Signal, kill_process_group};
 use vsock::VsockStream;
 
+use super::isolation::Isolation;
 use super::keeper::{Keeper, Log};
 use super::response::{failed, respond};
 use super::{Guest, exec, paths};
 use crate::protocol::{FrameError, FromAgent, send};
 use crate::sandbox::{ProgramAction, ProgramSelector, Running, Spawn};
+use crate::sys;
 
 /// Number of exited programs whose status is remembered.
 const ENDED_MAX: usize = 64;
@@ -103,14 +105,24 @@ impl Table {
 
 /// Starts a program and hands this connection over to its keeper.
 pub(super) fn spawn(guest: &Guest, stream: &mut VsockStream, spawn: Spawn) -> Result<(), FrameError> {
-    match stream.try_clone().and_then(|viewer| begin(guest, Some(viewer), spawn)) {
+    spawn_isolated(guest, stream, spawn, &Isolation::default())
+}
+
+/// Like [`spawn`], for a program of a container.
+pub(super) fn spawn_isolated(
+    guest: &Guest,
+    stream: &mut VsockStream,
+    spawn: Spawn,
+    isolation: &Isolation,
+) -> Result<(), FrameError> {
+    match stream.try_clone().and_then(|viewer| begin(guest, Some(viewer), spawn, isolation)) {
         Ok(_) => Err(FrameError::HandedOver),
         Err(error) => send(stream, &failed("", &error)),
     }
 }
 
 /// Starts a program, and returns its PID. Without a viewer it is the workload.
-pub(super) fn begin(guest: &Guest, viewer: Option<VsockStream>, spawn: Spawn) -> io::Result<i32> {
+pub(super) fn begin(guest: &Guest, viewer: Option<VsockStream>, spawn: Spawn, isolation: &Isolation) -> io::Result<i32> {
     let Spawn { mut program, tag, deadline_ms } = spawn;
     let info = (program.arguments.clone(), program.environment.clone(), program.directory.clone());
     program.directory = program.directory.or_else(|| guest.of_image()?.directory);
@@ -118,7 +130,7 @@ pub(super) fn begin(guest: &Guest, viewer: Option<VsockStream>, spawn: Spawn) ->
     let home = paths::of_user(program.user.as_deref())?;
     let default = if home.path("").is_dir() { "" } else { "/" };
     let directory = home.path(program.directory.as_deref().unwrap_or(default));
-    if !directory.is_dir() {
+    if !isolation.metadata(&directory).is_ok_and(|metadata| metadata.is_dir()) {
         return Err(io::Error::new(io::ErrorKind::NotFound, format!("cwd '{}' does not exist", directory.display())));
     }
     program.directory = Some(directory.to_string_lossy().into_owned());
@@ -130,7 +142,7 @@ pub(super) fn begin(guest: &Guest, viewer: Option<VsockStream>, spawn: Spawn) ->
     // Hold the lock until the program is registered, because its keeper may finish at once.
     let mut table = guest.programs.lock();
     let name = program.arguments.first().cloned().unwrap_or_default();
-    let started = exec::start_attached(guest, &program);
+    let started = exec::start_attached(guest, &program, isolation);
     let started = started.map_err(|error| io::Error::new(error.kind(), format!("starting {name}: {error}")))?;
     let (arguments, environment, directory) = info;
     let info = Running { pid: started.pid, tag, arguments, environment, directory };
@@ -215,10 +227,9 @@ fn apply_control(handle: &ProgramHandle, what: ProgramAction) -> io::Result<()> 
         }
         ProgramAction::InputEnd => handle.order(Order::InputEnd),
         ProgramAction::Resize { rows, columns } => handle.order(Order::Resize { rows, columns }),
-        ProgramAction::Signal(number) => {
-            let group = Pid::from_raw(handle.info.pid).ok_or(Errno::SRCH)?;
-            let signal = Signal::from_named_raw(number).ok_or(Errno::INVAL)?;
-            Ok(if handle.is_workload { kill_process(group, signal) } else { kill_process_group(group, signal) }?)
-        }
+        ProgramAction::Signal(..=0) => Err(Errno::INVAL.into()),
+        ProgramAction::Signal(number) if handle.is_workload => sys::kill(handle.info.pid, number),
+        // A negative PID stands for the process group.
+        ProgramAction::Signal(number) => sys::kill(-handle.info.pid, number),
     }
 }

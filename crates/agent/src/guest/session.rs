@@ -160,7 +160,7 @@ fn serve_one<'a>(
         ToAgent::AttachVolume { slot, mount, fill } => {
             respond(stream, mount_volume(guest, slot, &mount, if fill { Fill::Always } else { Fill::Never }))
         }
-        ToAgent::DetachVolume { path } => respond(stream, guest.volumes.unmount(&path)),
+        ToAgent::DetachVolume { path } => respond(stream, guest.workload.while_unused(&path, || guest.volumes.unmount(&path))),
         ToAgent::HoldVolumes => guest.volumes.hold(stream),
         ToAgent::FinishMounts => commands::finish_mounts(guest, stream),
         ToAgent::FreezeVolumes => respond(stream, guest.volumes.freeze()),

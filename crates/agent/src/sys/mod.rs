@@ -4,12 +4,16 @@
 #[cfg(feature = "guest")]
 mod guest;
 pub(crate) mod interface;
+#[cfg(feature = "guest")]
+mod namespaces;
 
 #[cfg(feature = "guest")]
 pub(crate) use guest::{
     add_partition, as_user, by_execvp, fanotify_group, fanotify_mark, freeze, has_process_group, has_writer, in_cgroup,
-    notify_on_signals, open_by_handle, reseed, resize_ext4, with_terminal,
+    notify_on_signals, open_by_handle, remove_partition, reseed, resize_ext4, thaw, with_terminal,
 };
+#[cfg(feature = "guest")]
+pub(crate) use namespaces::{in_mount_namespace, in_new_mount_namespace, kill, unshare_pids};
 
 use std::io;
 

@@ -1,5 +1,6 @@
-//! Serves the requests of a Dockerfile build.
+//! Serves the requests of a Dockerfile build, and those that read the whole disk of a container.
 
+mod disk;
 mod mounts;
 mod pack;
 #[cfg(test)]
@@ -7,7 +8,11 @@ mod tests;
 mod unpack;
 
 use std::io::{self, Write};
+use std::os::fd::AsRawFd;
+use std::path::Path;
 
+use rustix::fs::CWD;
+use rustix::mount::{OpenTreeFlags, open_tree};
 use vsock::VsockStream;
 
 use super::Guest;
@@ -33,6 +38,19 @@ pub(super) fn serve(guest: &Guest, stream: &mut VsockStream, request: BuildReque
             guest.mounts.lock().mount(source.as_deref(), &target, is_read_only)
         }
         BuildRequest::Unmount => guest.mounts.lock().clear(),
+        BuildRequest::PackDisk => read_disk(guest, stream, disk::pack),
+        BuildRequest::ListDisk => read_disk(guest, stream, disk::list),
     };
     respond(stream, result)
+}
+
+/// Runs `read` on the root of the disk, as it is beneath all mounts.
+fn read_disk(guest: &Guest, stream: &mut VsockStream, read: fn(&Path, &mut dyn Write) -> io::Result<()>) -> io::Result<()> {
+    // This copy of the root mount is attached nowhere, and ends with its descriptor.
+    let tree = open_tree(CWD, "/", OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?;
+    let root = format!("/proc/self/fd/{}", tree.as_raw_fd());
+
+    let mut writer = DataWriter::new(stream);
+    guest.trust.suspended(|| read(Path::new(&root), &mut writer))?;
+    writer.flush()
 }

@@ -4,6 +4,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags, mount_bind, mount_remount, unmount};
 
 use super::super::container::{context, mount_new};
@@ -48,8 +49,13 @@ impl Mounts {
         // A mount point within another mount is removed before that is unmounted. Afterwards its path is a file of the image.
         while let Some(change) = self.0.pop() {
             match change {
-                Change::Mounted { path, .. } => unmount(&path, UnmountFlags::DETACH)
-                    .map_err(|error| context(&format!("unmounting {}", path.display()), error.into()))?,
+                Change::Mounted { path, .. } => match unmount(&path, UnmountFlags::DETACH) {
+                    // The mount was within a volume that has been detached, so its mount point is not on this disk either.
+                    Err(Errno::INVAL | Errno::NOENT) => {
+                        while self.0.pop_if(|change| matches!(change, Change::Created(_))).is_some() {}
+                    }
+                    result => result.map_err(|error| context(&format!("unmounting {}", path.display()), error.into()))?,
+                },
                 Change::Created(path) => {
                     // A directory stays if the step has written other files to it.
                     let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir(&path));

@@ -1,9 +1,9 @@
-//! Packs files for `COPY --from` and for mounts, with their owners, hard links and extended attributes.
+//! Packs files for `COPY --from`, for mounts and for exports, with their owners, hard links and extended attributes.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::fs::{self, File, Metadata};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
@@ -14,19 +14,19 @@ use super::ATTRIBUTE_PREFIX;
 use crate::build::{DIRECTORY_PREFIX, ENVIRONMENT_FILE, FILE_PREFIX, IMAGE_FILE, MULTILINE_FILE, START_FILE};
 
 /// Files that describe this image, and would misdescribe the one that they are copied to.
-const OWN_FILES: [&str; 4] = [ENVIRONMENT_FILE, MULTILINE_FILE, IMAGE_FILE, START_FILE];
+pub(super) const OWN_FILES: [&str; 4] = [ENVIRONMENT_FILE, MULTILINE_FILE, IMAGE_FILE, START_FILE];
 /// Linux's limit on the size of an extended attribute, and of the list of their names.
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 
-struct Packer<W: Write> {
-    builder: Builder<W>,
+pub(super) struct Packer<W: Write> {
+    pub(super) builder: Builder<W>,
     /// The first name in the archive of each inode that has several.
     linked: HashMap<u64, PathBuf>,
     buffer: Vec<u8>,
 }
 
 pub(super) fn pack<W: Write>(to: W, patterns: &[String]) -> io::Result<W> {
-    let mut packer = Packer { builder: Builder::new(to), linked: HashMap::new(), buffer: vec![0; ATTRIBUTE_BYTES_MAX] };
+    let mut packer = Packer::new(to);
     for pattern in patterns {
         let matches: Vec<PathBuf> = match pattern.contains(['*', '?', '[']) {
             true => glob::glob(pattern).map_err(io::Error::other)?.flatten().filter(|path| path.exists()).collect(),
@@ -40,6 +40,10 @@ pub(super) fn pack<W: Write>(to: W, patterns: &[String]) -> io::Result<W> {
 }
 
 impl<W: Write> Packer<W> {
+    pub(super) fn new(to: W) -> Self {
+        Self { builder: Builder::new(to), linked: HashMap::new(), buffer: vec![0; ATTRIBUTE_BYTES_MAX] }
+    }
+
     /// Packs a file or the content of a directory. Only a link in `path` itself is followed.
     fn source(&mut self, path: &Path) -> io::Result<()> {
         let real = path.canonicalize()?;
@@ -71,7 +75,12 @@ impl<W: Write> Packer<W> {
         Ok(())
     }
 
-    fn append(&mut self, path: &Path, name: &Path, metadata: &Metadata) -> io::Result<()> {
+    /// Packs one entry. If its file has been deleted meanwhile, this fails before anything is written.
+    pub(super) fn append(&mut self, path: &Path, name: &Path, metadata: &Metadata) -> io::Result<()> {
+        let content = metadata.is_file().then(|| File::open(path)).transpose()?;
+        let target = metadata.is_symlink().then(|| fs::read_link(path)).transpose()?;
+        let attributes = self.attributes(path)?;
+
         let mut header = Header::new_gnu();
         header.set_metadata(metadata);
         if metadata.is_file() && metadata.nlink() > 1 {
@@ -84,12 +93,13 @@ impl<W: Write> Packer<W> {
                 Entry::Vacant(entry) => drop(entry.insert(name.to_owned())),
             }
         }
-        let attributes = self.attributes(path)?;
+
         self.builder.append_pax_extensions(attributes.iter().map(|(key, value)| (key.as_str(), &value[..])))?;
-        if metadata.is_symlink() {
-            self.builder.append_link(&mut header, name, fs::read_link(path)?)
-        } else if metadata.is_file() {
-            self.builder.append_data(&mut header, name, File::open(path)?)
+        if let Some(target) = target {
+            self.builder.append_link(&mut header, name, target)
+        } else if let Some(file) = content {
+            // The header fixes the length, but a program may be changing it.
+            self.builder.append_data(&mut header, name, file.chain(io::repeat(0)).take(metadata.len()))
         } else {
             header.set_device_major(rustix::fs::major(metadata.rdev()))?;
             header.set_device_minor(rustix::fs::minor(metadata.rdev()))?;
