@@ -20,6 +20,14 @@ use super::{Context, size};
 
 /// Variables that would lead Docker's clients to another engine, or make them use TLS.
 const UNSET: [&str; 4] = ["DOCKER_CONTEXT", "DOCKER_TLS", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH"];
+/// Variables that select the classic builder, and make Testcontainers use published ports. Its reaper, Ryuk, would have to mount
+/// the socket, so the server removes its containers instead.
+const SET: [(&str, &str); 4] = [
+    ("DOCKER_BUILDKIT", "0"),
+    ("TESTCONTAINERS_RYUK_DISABLED", "true"),
+    ("TESTCONTAINERS_CONNECTION_MODE", "docker_host"),
+    ("TESTCONTAINERS_HOST_OVERRIDE", "127.0.0.1"),
+];
 
 /// Serve Docker's API, so that each container of an unchanged tool is a machine
 ///
@@ -41,18 +49,22 @@ pub struct Arguments {
     /// Virtual CPUs of containers that have no CPU limit
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=32))]
     vcpus: u64,
-    /// Accept writable bind mounts: copy them in when a container starts, and its changed files back when it exits
+    /// Accept writable bind mounts: copy them in when a container starts, and its changed files back after each exec and when it exits
     #[arg(long)]
     copy_binds: bool,
+    /// With --copy-binds, also delete the files that a container has deleted, unless they have changed on this host
+    #[arg(long, requires = "copy_binds")]
+    copy_deletions: bool,
     /// Command to run with `DOCKER_HOST` set
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
-    let Arguments { listen, ram, vcpus, copy_binds, command } = arguments;
+    let Arguments { listen, ram, vcpus, copy_binds, copy_deletions, command } = arguments;
     let warn = |text: &str| stderr_line!("warning: {}", printable(text));
-    let settings = Settings { size: Size { memory_bytes: ram, vcpus }, copies_binds: copy_binds, warn };
+    let settings =
+        Settings { size: Size { memory_bytes: ram, vcpus }, copies_binds: copy_binds, copies_deletions: copy_deletions, warn };
     let server = Server::connect(context.client.clone(), settings).await?;
     let directory = listen
         .is_none()
@@ -62,7 +74,8 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     let socket = listen.or_else(|| Some(directory.as_ref()?.path().join("docker.sock"))).unwrap_or_default();
     let socket = std::path::absolute(socket).map_err(CliError::Runtime)?;
     let listener = bind(&socket)?;
-    let variables = [("DOCKER_HOST", format!("unix://{}", socket.display())), ("DOCKER_BUILDKIT", "0".to_owned())];
+    let mut variables = vec![("DOCKER_HOST", format!("unix://{}", socket.display()))];
+    variables.extend(SET.map(|(name, value)| (name, value.to_owned())));
     let outcome = tokio::select! {
         never = server.serve(listener) => match never {},
         outcome = supervise(&command, &variables) => outcome,

@@ -55,7 +55,8 @@ def use_the_sdk():
     assert fetch(web.ports["80/tcp"][0]["HostPort"]) == b"content"
     assert web.exec_run(["sh", "-c", "echo out; echo err >&2; exit 3"], demux=True) == (3, (b"out\n", b"err\n"))
     started = client.api.exec_create(web.id, ["sh", "-c", "echo $$"])["Id"]
-    assert int(b"".join(client.api.exec_start(started, stream=True))) == client.api.exec_inspect(started)["Pid"]
+    assert int(b"".join(client.api.exec_start(started, stream=True))) > 1
+    assert client.api.exec_inspect(started)["Pid"] > 1 << 22  # No process of this host can have it.
     chunks, stat = web.get_archive("/bin/busybox")
     with tarfile.open(fileobj=io.BytesIO(b"".join(chunks))) as packed:
         busybox = packed.extractfile("busybox").read()

@@ -18,6 +18,8 @@ pub const DIFF_LABEL: &str = "farfork.diff";
 pub const RESERVED_LABELS: [&str; 4] = [NAME_LABEL, BUILD_LABEL, VOLUME_HELPER_LABEL, DIFF_LABEL];
 /// Label that holds the source of a machine whose template has only a hidden name, such as `docker://python:3.13`.
 pub const TEMPLATE_LABEL: &str = "farfork.template";
+/// Label of a container's machine, with its Compose service or else the container's name.
+pub const SERVICE_LABEL: &str = "docker.service";
 /// The templates that a node builds at their first use.
 pub const BUILT_IN_TEMPLATES: [&str; 2] = ["base", "python"];
 /// Default RAM of a template that is built from a registry's image or a Dockerfile.
@@ -107,6 +109,15 @@ impl MachineNameError {
             Self::LikeId(_) => "add a letter after f, a dot or an underscore",
             Self::Reserved => "choose another name",
         }
+    }
+}
+
+/// Returns farfork's name for a volume or network of Docker, whose names may be longer and have capitals.
+#[must_use]
+pub fn docker_name(name: &str) -> String {
+    match types::Name::parse(name) {
+        Ok(_) => name.to_owned(),
+        Err(_) => format!("docker.{:.32}", Digest::of(name.as_bytes()).to_string()),
     }
 }
 

@@ -2,10 +2,10 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
 
 use hyper::StatusCode;
@@ -147,25 +147,68 @@ pub(crate) fn with_root(archive: &File, root: &Path, is_wanted: impl Fn(&Path) -
 pub(crate) fn index(archive: &File) -> Result<Index> {
     let mut index = Index::new();
     for_each(archive, |path, entry| {
-        let mut hasher = blake3::Hasher::new();
-        hasher.update(&[entry.header().entry_type().as_byte()]).update(&entry.header().mode()?.to_le_bytes());
-        hasher.update(&entry.link_name_bytes().unwrap_or_default());
-        io::copy(entry, &mut hasher)?;
-        index.insert(below_root(&path), hasher.finalize());
+        let kind = entry.header().entry_type();
+        let mode = entry.header().mode()?;
+        let link = entry.link_name_bytes().unwrap_or_default().into_owned();
+        index.insert(below_root(&path), digest(kind, mode, &link, entry)?);
         Ok(())
     })?;
     Ok(index)
 }
 
-/// Writes what differs from `old` in a guest's archive of one file or directory to `to`, and nothing outside it.
-pub(crate) fn unpack_changes(archive: &File, old: &Index, to: &Path) -> Result<()> {
+fn digest(kind: tar::EntryType, mode: u32, link: &[u8], mut content: impl Read) -> io::Result<blake3::Hash> {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(&[kind.as_byte()]).update(&(mode & 0o7777).to_le_bytes()).update(link);
+    io::copy(&mut content, &mut hasher)?;
+    Ok(hasher.finalize())
+}
+
+/// Deletes a file of the host if it still has this digest, or a directory if it is empty. Follows no symbolic link.
+fn delete_unchanged(path: &Path, expected: &blake3::Hash) -> io::Result<()> {
+    let is_direct = path.parent().is_some_and(|parent| parent.canonicalize().is_ok_and(|real| real == parent));
+    let Some(metadata) = path.symlink_metadata().ok().filter(|_| is_direct) else { return Ok(()) };
+
+    let mode = metadata.mode();
+    let actual = if metadata.is_dir() {
+        digest(tar::EntryType::Directory, mode, &[], io::empty())?
+    } else if metadata.is_symlink() {
+        digest(tar::EntryType::Symlink, mode, fs::read_link(path)?.as_os_str().as_bytes(), io::empty())?
+    } else if metadata.is_file() {
+        digest(tar::EntryType::Regular, mode, &[], File::open(path)?)?
+    } else {
+        return Ok(());
+    };
+    if actual != *expected {
+        return Ok(());
+    }
+
+    match if metadata.is_dir() { fs::remove_dir(path) } else { fs::remove_file(path) } {
+        Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
+        removed => removed,
+    }
+}
+
+/// Writes what differs from `old` in a guest's archive of one file or directory to `to`, and nothing outside it. If it `deletes`,
+/// files that the archive lacks are deleted unless the host has changed them. `to` has no symbolic links. Returns the archive's
+/// index.
+pub(crate) fn unpack_changes(archive: &File, old: &Index, to: &Path, deletes: bool) -> Result<Index> {
     let new = index(archive)?;
+    let mut failure = None;
+
+    // The content of a directory comes before the directory.
+    let deleted = old.iter().rev().filter(|(path, _)| deletes && !path.as_os_str().is_empty() && !new.contains_key(*path));
+    for (path, digest) in deleted {
+        let outcome = delete_unchanged(&to.join(path), digest);
+        failure = failure.or(outcome.err().map(|error| io::Error::other(format!("{}: {error}", path.display()))));
+    }
+
     let changed: BTreeSet<&Path> =
         new.iter().filter(|(path, hash)| old.get(*path) != Some(hash)).map(|(path, _)| &**path).collect();
     let file = to.parent().zip(to.file_name()).filter(|_| !to.is_dir());
     let (directory, root) = file.map_or((to, Path::new(".")), |(parent, name)| (parent, Path::new(name)));
     let is_wanted = |path: &Path| changed.contains(path) && path.as_os_str().is_empty() == file.is_some();
-    let (changes, mut failure) = (with_root(archive, root, is_wanted)?, None);
+    let changes = with_root(archive, root, is_wanted)?;
+
     // Directories come last, since they may be read-only. One entry that fails does not keep the others from being copied.
     for is_directory in [false, true] {
         for_each(&changes, |path, entry| {
@@ -181,13 +224,11 @@ pub(crate) fn unpack_changes(archive: &File, old: &Index, to: &Path) -> Result<(
             Ok(())
         })?;
     }
-    failure.map_or(Ok(()), |error| Err(error.into()))
+    failure.map_or(Ok(new), |error| Err(error.into()))
 }
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use std::fs;
-
     use super::*;
 
     /// Returns an archive of files. A content that begins with `->` makes a symbolic link, and a name that ends with `/` a directory.
@@ -220,9 +261,33 @@ pub(crate) mod tests {
         let old = index(&archive(&[("0/", ""), ("0/same", "a"), ("0/changed", "a")])).unwrap();
         fs::write(host.path().join("same"), "edited on the host").unwrap();
         let new = archive(&[("0/", ""), ("0/same", "a"), ("0/changed", "b"), ("0/new/", ""), ("0/new/file", "c")]);
-        unpack_changes(&new, &old, host.path()).unwrap();
+        unpack_changes(&new, &old, host.path(), false).unwrap();
         let read = |name| fs::read_to_string(host.path().join(name)).unwrap();
         assert_eq!(["same", "changed", "new/file"].map(read), ["edited on the host", "b", "c"]);
+    }
+
+    #[test]
+    fn only_unchanged_copies_are_deleted_and_only_on_request() {
+        let work = tempfile::tempdir().unwrap();
+        let root = work.path().canonicalize().unwrap();
+        let host = root.join("host");
+        for name in ["gone", "edited", "empty/file", "used/file", "linked/file"] {
+            fs::create_dir_all(host.join(name).parent().unwrap()).unwrap();
+            fs::write(host.join(name), "old").unwrap();
+        }
+        let packed = write(|builder| Ok(agent::archive::pack(builder, host.clone(), "0".into(), false).map(drop)?));
+        let old = index(&packed.unwrap()).unwrap();
+
+        fs::write(host.join("edited"), "new").unwrap();
+        fs::write(host.join("used/added"), "").unwrap();
+        fs::rename(host.join("linked"), root.join("outside")).unwrap();
+        std::os::unix::fs::symlink("../outside", host.join("linked")).unwrap();
+
+        let names = ["gone", "empty", "used/file", "edited", "used/added", "linked/file"];
+        for (deletes, expected) in [(false, [true; 6]), (true, [false, false, false, true, true, true])] {
+            unpack_changes(&archive(&[("0/", "")]), &old, &host, deletes).unwrap();
+            assert_eq!(names.map(|name| host.join(name).exists()), expected);
+        }
     }
 
     #[test]
@@ -238,7 +303,7 @@ pub(crate) mod tests {
             (&file, &[("0", "->/etc")]),
             (&file, &[("0/", ""), ("0/escaped", "x")]),
         ] {
-            unpack_changes(&archive(entries), &Index::new(), to).unwrap_err();
+            unpack_changes(&archive(entries), &Index::new(), to, true).unwrap_err();
         }
         assert_eq!((fs::read_dir(host.path()).unwrap().count(), fs::read_to_string(&file).unwrap().as_str()), (2, "kept"));
     }

@@ -1,9 +1,11 @@
 //! The record of a container.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 
 use agent::protocol::Exec;
-use bollard_stubs::models::{ContainerConfig, HostConfig};
+use agent::protocol::workload::Restart;
+use bollard_stubs::models::{ContainerConfig, HostConfig, RestartPolicyNameEnum};
 use serde::{Deserialize, Serialize};
 
 use crate::engine::{Engine, Size};
@@ -12,8 +14,11 @@ use crate::filters::Labels;
 use crate::records::{Record, Stored};
 
 const NAME_BYTES_MAX: usize = 255;
+/// Linux gives no process this number or a higher one.
+const PID_LIMIT: i64 = 1 << 22;
 
-#[derive(Clone, Serialize, Deserialize)]
+/// Records of earlier releases lack the fields with a default.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Container {
     pub(crate) id: String,
     pub(crate) name: String,
@@ -27,6 +32,21 @@ pub(crate) struct Container {
     pub(crate) mounts: Vec<Mount>,
     /// IDs of its networks by name.
     pub(crate) networks: BTreeMap<String, String>,
+    /// The settings for those networks.
+    #[serde(default)]
+    pub(crate) endpoints: BTreeMap<String, Endpoint>,
+    /// Its address on private networks, once it has run on one.
+    #[serde(default)]
+    pub(crate) address: Option<Ipv4Addr>,
+    /// Whether its networks have been changed since it was created.
+    #[serde(default)]
+    pub(crate) is_reconnected: bool,
+    /// Whether its program is PID 1 of its own namespace.
+    #[serde(default)]
+    pub(crate) is_pid_1: bool,
+    /// Number of bytes by which its runs have filled its disk.
+    #[serde(default)]
+    pub(crate) written_bytes: u64,
     /// Lines for /etc/hosts.
     pub(crate) hosts: Vec<String>,
     pub(crate) ports: Vec<Port>,
@@ -52,7 +72,17 @@ impl Record for Named {
     const KIND: &str = "name";
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+/// The settings of a container on one network.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Endpoint {
+    pub(crate) aliases: Vec<String>,
+    /// Further names for other containers, as `CONTAINER:ALIAS`.
+    pub(crate) links: Vec<String>,
+    /// The options of the driver, which have no effect.
+    pub(crate) options: BTreeMap<String, String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Status {
     Created,
@@ -62,10 +92,22 @@ pub(crate) enum Status {
 }
 
 /// The latest run of a container's program.
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Run {
-    /// 0 before the first start.
+    /// 0 before the first start. It only grows.
     pub(crate) number: u64,
+    /// The number that the run has in the guest, if that is lower because the machine has been rolled back.
+    #[serde(default)]
+    pub(crate) number_in_guest: Option<u64>,
+    /// Whether the run has ended, and the agent is waiting to restart the program.
+    #[serde(default)]
+    pub(crate) is_restarting: bool,
+    #[serde(default)]
+    pub(crate) restarts: u64,
+    /// The exit code of the run before.
+    #[serde(default)]
+    pub(crate) previous_exit_code: i32,
+    /// The PID in the guest.
     pub(crate) pid: i32,
     pub(crate) started_ns: u64,
     pub(crate) finished_ns: u64,
@@ -79,8 +121,14 @@ pub(crate) struct Run {
     pub(crate) health: Option<Health>,
 }
 
+impl Run {
+    pub(crate) fn in_guest(&self) -> u64 {
+        self.number_in_guest.unwrap_or(self.number)
+    }
+}
+
 /// A container's health, with the check that last changed it.
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Health {
     /// `None` while it is starting.
     pub(crate) is_healthy: Option<bool>,
@@ -103,18 +151,31 @@ pub(crate) struct Port {
     pub(crate) host: u16,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Mount {
     pub(crate) kind: MountKind,
     pub(crate) source: String,
     pub(crate) target: String,
     pub(crate) is_read_only: bool,
+    /// The options as they were given, separated by commas.
+    #[serde(default)]
+    pub(crate) flags: String,
+    /// Whether the volume was made for this container, and is removed with it on request.
+    #[serde(default)]
+    pub(crate) is_anonymous: bool,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+impl Mount {
+    pub(crate) fn has_flag(&self, flag: &str) -> bool {
+        self.flags.split(',').any(|own| own == flag)
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum MountKind {
     Bind,
+    #[default]
     Volume,
     Tmpfs,
 }
@@ -122,6 +183,32 @@ pub(crate) enum MountKind {
 impl Container {
     pub(crate) fn is_running(&self) -> bool {
         matches!(self.status, Status::Running | Status::Paused)
+    }
+
+    /// Returns whether its program is running or suspended, which it is not between two restarts.
+    pub(crate) fn has_program(&self) -> bool {
+        self.is_running() && !self.run.is_restarting
+    }
+
+    /// Returns the name of its state, as Docker shows it.
+    pub(crate) fn state(&self) -> &'static str {
+        match self.status {
+            Status::Created => "created",
+            Status::Running if self.run.is_restarting => "restarting",
+            Status::Running => "running",
+            Status::Paused => "paused",
+            Status::Exited => "exited",
+        }
+    }
+
+    pub(crate) fn restart_policy(&self) -> Restart {
+        let policy = self.host.restart_policy.clone().unwrap_or_default();
+        let limit = policy.maximum_retry_count.and_then(|count| u64::try_from(count).ok()).filter(|count| *count > 0);
+        match policy.name {
+            Some(RestartPolicyNameEnum::ALWAYS | RestartPolicyNameEnum::UNLESS_STOPPED) => Restart::Always,
+            Some(RestartPolicyNameEnum::ON_FAILURE) => Restart::OnFailure { limit },
+            _ => Restart::Never,
+        }
     }
 
     pub(crate) fn has_terminal(&self) -> bool {
@@ -159,12 +246,27 @@ impl Container {
         if self.is_running() { Ok(()) } else { Err(Error::conflict(format!("container {} is not running", self.id))) }
     }
 
+    /// Checks that further programs can be started in it.
+    pub(crate) fn check_has_program(&self) -> Result<()> {
+        self.check_is_running()?;
+        if self.run.is_restarting {
+            return Err(Error::conflict(format!("Container {} is restarting, wait until the container is running", self.id)));
+        }
+        Ok(())
+    }
+
     pub(crate) fn report(&self, engine: &Engine, action: &str, more: &[(&str, String)]) {
         let own = [("name", self.name.clone()), ("image", self.config.image.clone().unwrap_or_default())];
         let mut attributes = self.labels();
         attributes.extend(own.iter().chain(more).map(|(name, value)| ((*name).to_owned(), value.clone())));
         engine.events.add("container", action, &self.id, attributes);
     }
+}
+
+/// Returns the number that clients are shown for a PID in a guest. Some send signals to it on their own host, where no process may
+/// have it. 0, which means that there is no process, would stand for their own process group.
+pub(crate) fn shown_pid(pid: i32) -> i64 {
+    if pid > 0 { PID_LIMIT + i64::from(pid) } else { 0 }
 }
 
 /// Returns a setting unless it is empty, which is how clients omit it.

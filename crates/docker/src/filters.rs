@@ -6,6 +6,7 @@ use regex_lite::Regex;
 use serde::Deserialize;
 
 use crate::error::{Error, Result};
+use crate::times;
 
 pub(crate) type Labels = BTreeMap<String, String>;
 
@@ -57,9 +58,40 @@ impl Filters {
     }
 
     pub(crate) fn has_labels(&self, labels: &Labels) -> bool {
-        self.values("label").iter().all(|wanted| match wanted.split_once('=') {
-            Some((name, value)) => labels.get(name).is_some_and(|own| own == value),
-            None => labels.contains_key(wanted),
-        })
+        self.values("label").iter().all(|wanted| has_label(labels, wanted))
+    }
+}
+
+/// The filters of a `prune` command.
+pub(crate) struct PruneFilters {
+    pub(crate) given: Filters,
+    until_ns: u64,
+}
+
+impl PruneFilters {
+    /// Parses the parameter, and refuses any filter but `label`, `label!`, `until` and those in `known`.
+    pub(crate) fn parse(text: Option<&str>, known: &[&str]) -> Result<Self> {
+        let given = Filters::parse(text, &[&["label!", "until"], known].concat())?;
+        let until_ns = match given.values("until") {
+            [] => u64::MAX,
+            [until] => times::parse_filter(until)?,
+            _ => return Err(Error::invalid("more than one until filter specified")),
+        };
+        Ok(Self { given, until_ns })
+    }
+
+    /// Returns whether an unused object is to be removed.
+    pub(crate) fn matches(&self, created_ns: u64, labels: &Labels) -> bool {
+        let spared = self.given.values("label!");
+        let is_spared = !spared.is_empty() && spared.iter().all(|label| has_label(labels, label));
+        created_ns < self.until_ns && self.given.has_labels(labels) && !is_spared
+    }
+}
+
+/// Matches `NAME` or `NAME=VALUE`.
+fn has_label(labels: &Labels, wanted: &str) -> bool {
+    match wanted.split_once('=') {
+        Some((name, value)) => labels.get(name).is_some_and(|own| own == value),
+        None => labels.contains_key(wanted),
     }
 }

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use agent::build::{BuildRequest, Unpack};
 use agent::client::GuestError;
-use agent::protocol::{Exit, Failed, FromAgent, PIECE, ToAgent};
+use agent::protocol::workload::WorkloadRequest;
+use agent::protocol::{Exit, Failed, FromAgent, PIECE, REVISION_CONTAINERS, ToAgent};
 use agent::sandbox::{ProgramAction, ProgramSelector};
 use api::client::Client;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::mpsc;
 
 use crate::archives;
 use crate::error::{Error, Result};
@@ -40,7 +40,26 @@ pub(crate) async fn connect(client: &Client, machine: &str) -> Result<Guest> {
 pub(crate) async fn ask(guest: &mut Guest, request: ToAgent) -> Result<FromAgent> {
     guest.request(&request).await?;
     let response = tokio::time::timeout(TIMEOUT, guest.receiver.receive()).await;
-    Ok(response.map_err(|_| Error::failed("the container's machine does not respond"))??)
+    Ok(response.map_err(|_| silent())??)
+}
+
+pub(crate) async fn ask_workload(guest: &mut Guest, request: WorkloadRequest) -> Result<FromAgent> {
+    ask(guest, ToAgent::Workload(request)).await
+}
+
+/// Returns whether the agent has namespaces, restarts and health checks, and can detach volumes.
+pub(crate) async fn is_current(guest: &mut Guest) -> Result<bool> {
+    let revision = tokio::time::timeout(TIMEOUT, guest.revision()).await.map_err(|_| silent())??;
+    Ok(revision >= REVISION_CONTAINERS)
+}
+
+/// Returns the error for a feature that an earlier agent lacks.
+pub(crate) fn too_old(feature: &str) -> Error {
+    Error::unsupported(format!("{feature} in a container from an earlier release; update the nodes, and create it again"))
+}
+
+fn silent() -> Error {
+    Error::failed("the container's machine does not respond")
 }
 
 pub(crate) async fn tell(guest: &mut Guest, which: ProgramSelector, what: ProgramAction) -> Result<()> {
@@ -58,24 +77,17 @@ pub(crate) fn exit_code(exit: Exit) -> i32 {
     }
 }
 
-/// Forwards input to a program until it ends, and then closes the program's input if `closes`.
-pub(crate) async fn feed(
-    mut guest: Guest,
-    which: ProgramSelector,
-    mut input: mpsc::Receiver<Vec<u8>>,
-    closes: bool,
-) -> Result<()> {
-    while let Some(bytes) = input.recv().await {
-        let message = ToAgent::Tell { which: which.clone(), what: ProgramAction::Input(bytes) };
-        loop {
-            guest.sender.send(&message).await?;
-            match guest.receiver.receive().await {
-                Err(GuestError::Failed(Failed { errno: EAGAIN, .. })) => tokio::time::sleep(INPUT_DELAY).await,
-                response => break drop(response?),
-            }
+/// Forwards the next piece of input to a program. `None` closes the program's input.
+pub(crate) async fn feed(guest: &mut Guest, which: &ProgramSelector, input: Option<Vec<u8>>) -> Result<()> {
+    let what = input.map_or(ProgramAction::InputEnd, ProgramAction::Input);
+    let message = ToAgent::Tell { which: which.clone(), what };
+    loop {
+        guest.sender.send(&message).await?;
+        match guest.receiver.receive().await {
+            Err(GuestError::Failed(Failed { errno: EAGAIN, .. })) => tokio::time::sleep(INPUT_DELAY).await,
+            response => return Ok(response.map(drop)?),
         }
     }
-    if closes { tell(&mut guest, which, ProgramAction::InputEnd).await } else { Ok(()) }
 }
 
 /// Unpacks a tar archive into a directory, which is created if necessary. By default, files get the archive's owners.

@@ -23,10 +23,12 @@ use crate::{archives, times};
 pub(crate) type Response = hyper::Response<UnsyncBoxBody<Bytes, io::Error>>;
 
 pub(crate) const JSON: &str = "application/json";
+pub(crate) const TAR: &str = "application/x-tar";
 const JSON_BYTES_MAX: usize = 1 << 20;
 /// Timeout for a JSON body, and for each chunk of an upload.
 const READ_TIMEOUT: Duration = Duration::from_secs(120);
 const CHUNKS_BUFFERED: usize = 8;
+const FILE_CHUNK_BYTES: usize = 256 << 10;
 /// Docker's SDK for Python loses the output that arrives together with the response's headers.
 const PYTHON_DELAY: Duration = Duration::from_millis(50);
 /// Time for which input is discarded after the output has ended. Closing a socket with unread input would reset it.
@@ -170,6 +172,17 @@ impl Sink {
         let length = u32::try_from(bytes.len()).expect("a piece of output is small").to_be_bytes();
         let header = [[1 + u8::from(is_stderr), 0, 0, 0], length];
         self.send([if is_terminal { &[] } else { header.as_flattened() }, bytes].concat()).await
+    }
+
+    /// Sends a whole file.
+    pub(crate) async fn file(&self, mut file: File) -> Result<()> {
+        file.rewind()?;
+        let mut file = tokio::fs::File::from_std(file);
+        let mut piece = vec![0; FILE_CHUNK_BYTES];
+        while let count @ 1.. = file.read(&mut piece).await? {
+            self.send(piece[..count].to_vec()).await?;
+        }
+        Ok(())
     }
 
     /// Ends the body so that the client sees that it is incomplete.

@@ -3,10 +3,10 @@
 //! | Docker | farfork |
 //! |---|---|
 //! | image | a template in which nothing runs, and a record with its settings |
-//! | container | a fork of that template, and a record. The guest's agent keeps its output and its exit status |
+//! | container | a fork of that template, and a record. The guest's agent keeps its output and its state |
 //! | stopped container | a paused machine |
-//! | volume | a volume |
-//! | network | only a record, since machines cannot reach each other |
+//! | volume | a volume, which is attached while its container runs |
+//! | network | a private network, and a record with its labels |
 //!
 //! The process keeps only connections, ports, execs, events, and the host paths of bind mounts.
 #![forbid(unsafe_code)]
@@ -61,15 +61,16 @@ impl Server {
 
     /// Serves this user's connections, and looks after the containers, until the future is dropped.
     pub async fn serve(&self, listener: UnixListener) -> Infallible {
+        tokio::spawn(images::migrate(Arc::clone(&self.0)));
         tokio::select! {
             never = self.accept(listener) => never,
-            never = containers::monitor::reconcile_forever(&self.0) => never,
+            never = containers::upkeep::reconcile_forever(&self.0) => never,
         }
     }
 
     /// Removes or pauses the containers that have stopped. Those that run keep running.
     pub async fn close(self) {
-        containers::monitor::close(&self.0).await;
+        containers::upkeep::close(&self.0).await;
     }
 
     async fn accept(&self, listener: UnixListener) -> Infallible {

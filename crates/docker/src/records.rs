@@ -88,15 +88,39 @@ impl Records {
         Ok(self.0.change_records(&ChangeRecordsRequest { changes }).await?.value.is_applied)
     }
 
-    /// Changes a record, if `change` returns `true`. Returns its value afterwards, or `None` if it does not exist.
-    pub(crate) async fn update<T: Record>(&self, key: &str, change: impl Fn(&mut T) -> bool) -> Result<Option<T>> {
-        while let Some(stored) = self.get::<T>(key).await? {
-            let mut value = stored.value.clone();
-            if !change(&mut value) || self.commit(vec![stored.replace(&value)]).await? {
-                return Ok(Some(value));
-            }
+    /// Gives a record a new value. Returns `None`, and changes nothing, if it has changed since it was read.
+    pub(crate) async fn replace<T: Record>(&self, old: &Stored<T>, value: T) -> Result<Option<Stored<T>>> {
+        let change = old.replace(&value);
+        let text = change.new.clone().expect("a replacement has a value");
+        Ok(self.commit(vec![change]).await?.then(|| Stored { key: old.key.clone(), text, value }))
+    }
+
+    /// Changes a record, if `change` returns `true`. Returns the record afterwards, or `None` if it does not exist.
+    pub(crate) async fn update<T: Record>(&self, key: &str, change: impl Fn(&mut T) -> bool) -> Result<Option<Stored<T>>> {
+        match self.get::<T>(key).await? {
+            Some(stored) => self.update_from(stored, change).await,
+            None => Ok(None),
         }
-        Ok(None)
+    }
+
+    /// Like [`Self::update`], but saves a read if the record has not changed since `stored`.
+    pub(crate) async fn update_from<T: Record>(
+        &self,
+        mut stored: Stored<T>,
+        change: impl Fn(&mut T) -> bool,
+    ) -> Result<Option<Stored<T>>> {
+        loop {
+            let mut value = stored.value.clone();
+            if !change(&mut value) {
+                return Ok(Some(stored));
+            }
+            if let Some(new) = self.replace(&stored, value).await? {
+                return Ok(Some(new));
+            }
+
+            let Some(current) = self.get::<T>(&stored.key).await? else { return Ok(None) };
+            stored = current;
+        }
     }
 }
 

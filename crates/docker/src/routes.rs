@@ -8,11 +8,11 @@ use hyper::header::HeaderValue;
 use hyper::{Request, StatusCode};
 use serde_json::json;
 
-use crate::containers::{commit, copy, create, exec, inspect, lifecycle, streams};
+use crate::containers::{commit, connect, copy, create, diff, exec, export, inspect, lifecycle, start, stats, streams, top};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::http::{self, Call, Response};
-use crate::images::{self, build, load, pull};
+use crate::images::{self, build, distribution, load, pull, save};
 use crate::{networks, system, volumes};
 
 const HEADERS: [(&str, &str); 4] =
@@ -40,14 +40,21 @@ async fn route(engine: Arc<Engine>, request: Request<Incoming>) -> Result<Respon
         ("GET" | "HEAD", ["_ping"]) => Ok(system::ping()),
         ("GET", ["version"]) => Ok(system::version()),
         ("GET", ["info"]) => system::info(engine).await,
+        ("GET", ["system", "df"]) => system::disk_usage(engine).await,
         ("GET", ["events"]) => engine.events.follow(&call),
 
         ("GET", ["containers", "json"]) => inspect::list(engine, &call).await,
         ("POST", ["containers", "create"]) => create::create(engine, call).await,
         ("POST", ["containers", "prune"]) => lifecycle::prune(engine, &call).await,
-        ("GET", ["containers", id, "json"]) => inspect::inspect(engine, id).await,
+        // `docker inspect` tries the name of an image, which may have slashes, as that of a container first.
+        ("GET", ["containers", name @ .., "json"]) => inspect::inspect(engine, &name.join("/")).await,
+        ("GET", ["containers", id, "top"]) => top::top(engine, id, &call).await,
+        ("GET", ["containers", id, "stats"]) => stats::stats(engine, id, &call).await,
+        ("GET", ["containers", id, "changes"]) => diff::diff(engine, id).await,
+        ("GET", ["containers", id, "export"]) => export::export(engine, id).await,
+        ("POST", ["containers", id, "update"]) => lifecycle::update(engine, id, call).await,
         ("DELETE", ["containers", id]) => lifecycle::remove(engine, id, &call).await,
-        ("POST", ["containers", id, "start"]) => lifecycle::start(engine, id).await,
+        ("POST", ["containers", id, "start"]) => start::start(engine, id).await,
         ("POST", ["containers", id, "stop"]) => lifecycle::stop(engine, id, &call).await,
         ("POST", ["containers", id, "restart"]) => lifecycle::restart(engine, id, &call).await,
         ("POST", ["containers", id, "kill"]) => lifecycle::kill(engine, id, &call).await,
@@ -67,22 +74,33 @@ async fn route(engine: Arc<Engine>, request: Request<Incoming>) -> Result<Respon
         ("GET", ["exec", id, "json"]) => exec::inspect(engine, id),
 
         ("GET", ["images", "json"]) => images::list(engine, &call).await,
+        ("POST", ["images", "create"]) if call.value("fromSrc").is_some() => load::import(engine, call).await,
         ("POST", ["images", "create"]) => pull::pull(engine, &call).await,
         ("POST", ["images", "load"]) => load::load(engine, call).await,
         ("POST", ["images", "prune"]) => images::prune(engine, &call).await,
+        ("GET", ["images", "get"]) => save::save(engine, &call.values("names")).await,
+        ("GET", ["images", name @ .., "get"]) => save::save(engine, &[&name.join("/")]).await,
+        ("GET", ["images", name @ .., "history"]) => images::history(engine, &name.join("/")).await,
         ("GET", ["images", name @ .., "json"]) => images::inspect(engine, &name.join("/")).await,
         ("POST", ["images", name @ .., "tag"]) => images::tag(engine, &name.join("/"), &call).await,
         ("DELETE", ["images", name @ ..]) => images::remove(engine, &name.join("/"), &call).await,
+        ("GET", ["distribution", name @ .., "json"]) => distribution::inspect(&name.join("/"), &call).await,
         ("POST", ["build"]) => build::build(engine, call).await,
+        ("POST", ["build", "prune"]) => build::prune(engine, &call).await,
         ("POST", ["commit"]) => commit::commit(engine, call).await,
 
         ("GET", ["networks"]) => networks::list(engine, &call).await,
         ("POST", ["networks", "create"]) => networks::create(engine, call).await,
-        ("GET", ["networks", name]) => networks::inspect(engine, name).await,
-        ("DELETE", ["networks", name]) => networks::remove(engine, name).await,
+        ("POST", ["networks", "prune"]) => connect::prune_networks(engine, &call).await,
+        ("GET", ["networks", name @ ..]) => networks::inspect(engine, &name.join("/")).await,
+        ("POST", ["networks", name, "connect"]) => connect::connect(engine, name, call).await,
+        ("POST", ["networks", name, "disconnect"]) => connect::disconnect(engine, name, call).await,
+        ("DELETE", ["networks", name]) => connect::remove_network(engine, name).await,
+
         ("GET", ["volumes"]) => volumes::list(engine, &call).await,
         ("POST", ["volumes", "create"]) => volumes::create(engine, call).await,
-        ("GET", ["volumes", name]) => volumes::inspect(engine, name).await,
+        ("POST", ["volumes", "prune"]) => volumes::prune(engine, &call).await,
+        ("GET", ["volumes", name @ ..]) => volumes::inspect(engine, &name.join("/")).await,
         ("DELETE", ["volumes", name]) => volumes::remove(engine, name, &call).await,
 
         // `docker inspect` tries every kind of object, and stops at any error but this one.

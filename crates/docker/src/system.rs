@@ -1,14 +1,15 @@
-//! The routes `/_ping`, `/version` and `/info`.
+//! The routes `/_ping`, `/version`, `/info` and `/system/df`.
 
 use hyper::StatusCode;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::container_record::{Container, Status};
+use crate::containers::inspect;
 use crate::engine::Engine;
 use crate::error::Result;
 use crate::http::{self, Response};
 use crate::images::record::Image;
-use crate::times;
+use crate::{images, times, volumes};
 
 pub(crate) const API_VERSION: &str = "1.47";
 /// The release of Docker that has this API. Clients compare it with their minimum.
@@ -38,6 +39,21 @@ pub(crate) async fn info(engine: &Engine) -> Result<Response> {
         "NCPU": size.vcpus, "MemTotal": size.memory_bytes, "MemoryLimit": true, "CpuCfsPeriod": true, "CpuCfsQuota": true,
         "LoggingDriver": "json-file", "CgroupDriver": "none", "CgroupVersion": "2", "DefaultRuntime": "farfork",
         "Runtimes": {"farfork": {}}, "SecurityOptions": [], "Labels": [], "Swarm": {"LocalNodeState": "inactive"},
+        "ExperimentalBuild": false,
         "IndexServerAddress": "https://index.docker.io/v1/", "Plugins": {"Volume": ["local"], "Network": ["bridge", "null"]},
+    })))
+}
+
+pub(crate) async fn disk_usage(engine: &Engine) -> Result<Response> {
+    let images = images::usage(engine).await?;
+    let image_bytes: u64 = images.iter().filter_map(|image| image["Size"].as_u64()).sum();
+    let containers = engine.records.list::<Container>("").await?;
+
+    Ok(http::ok(&json!({
+        "LayersSize": image_bytes,
+        "Images": images,
+        "Containers": containers.iter().map(|container| inspect::summary(container)).collect::<Value>(),
+        "Volumes": volumes::usage(engine, &containers).await?,
+        "BuildCache": [],
     })))
 }

@@ -2,7 +2,8 @@
 
 use std::time::SystemTime;
 
-use time::OffsetDateTime;
+use regex_lite::Regex;
+use time::{Date, Month, OffsetDateTime};
 
 use crate::error::{Error, Result};
 
@@ -27,6 +28,44 @@ pub(crate) fn parse(text: &str) -> Result<u64> {
     parsed().ok_or_else(|| Error::invalid(format!("invalid time {text:.40}: expected seconds since 1970")))
 }
 
+/// Parses the value of the filter `until`: seconds since 1970, a date with an optional time, or a duration before now.
+pub(crate) fn parse_filter(text: &str) -> Result<u64> {
+    let parsed = parse(text).ok().or_else(|| parse_date(text)).or_else(|| Some(now().saturating_sub(parse_duration(text)?)));
+    parsed.ok_or_else(|| Error::invalid(format!("invalid time {text:.40}: expected, for example, 24h or 2026-12-31T18:00:00Z")))
+}
+
+/// Parses a duration such as `1h30m`, and returns it in nanoseconds.
+fn parse_duration(text: &str) -> Option<u64> {
+    const UNITS: [(&str, u64); 6] =
+        [("ns", 1), ("us", 1000), ("ms", 1_000_000), ("s", SECOND), ("m", 60 * SECOND), ("h", 3600 * SECOND)];
+
+    let mut total = 0_u128;
+    let mut rest = text;
+    loop {
+        let (number, after) = rest.split_at(rest.find(|one: char| one.is_ascii_alphabetic())?);
+        let (unit, unit_ns) = UNITS.into_iter().find(|(unit, _)| after.starts_with(unit))?;
+        total += u128::from(parse(number).ok()?) * u128::from(unit_ns) / u128::from(SECOND);
+
+        rest = &after[unit.len()..];
+        if rest.is_empty() {
+            return u64::try_from(total).ok();
+        }
+    }
+}
+
+/// Parses a date and time as in RFC 3339. The time may be omitted, and is in UTC unless it has an offset.
+fn parse_date(text: &str) -> Option<u64> {
+    let pattern = r"^(\d{4})-(\d\d)-(\d\d)(?:T(\d\d)(?::(\d\d)(?::(\d\d)(?:\.\d+)?)?)?)?(?:Z|([+-])(\d\d):(\d\d))?$";
+    let parts = Regex::new(pattern).expect("the pattern is valid").captures(text)?;
+    let small = |index: usize| parts.get(index).and_then(|part| part.as_str().parse::<u8>().ok()).unwrap_or(0);
+
+    let date = Date::from_calendar_date(parts[1].parse().ok()?, Month::try_from(small(2)).ok()?, small(3)).ok()?;
+    let local = date.with_hms(small(4), small(5), small(6)).ok()?.assume_utc().unix_timestamp();
+    let offset = i64::from(small(8)) * 3600 + i64::from(small(9)) * 60;
+    let is_west = parts.get(7).is_some_and(|sign| sign.as_str() == "-");
+    u64::try_from(if is_west { local + offset } else { local - offset }).ok()?.checked_mul(SECOND)
+}
+
 /// Describes the time since `unix_ns`, as `docker ps` does.
 pub(crate) fn since(unix_ns: u64) -> String {
     match now().saturating_sub(unix_ns) / SECOND {
@@ -49,5 +88,14 @@ mod tests {
     fn times_are_parsed_and_formatted() {
         assert_eq!(text(parse("86461.05").unwrap()), "1970-01-02T00:01:01.050000000Z");
         assert!(["", "-1", "1.x", "99999999999999"].iter().all(|bad| parse(bad).is_err()));
+    }
+
+    #[test]
+    fn filters_take_dates_and_durations() {
+        for (given, seconds) in [("86400", 86_400), ("1970-01-02", 86_400), ("1970-01-02T01:00:30.5+01:00", 86_430)] {
+            assert_eq!(parse_filter(given).unwrap(), seconds * SECOND, "{given}");
+        }
+        assert_eq!(parse_duration("1.5h30m20ms"), Some(7200 * SECOND + 20_000_000));
+        assert!(["", "h", "1d", "1h2", "1970-13-01", "99999999999h"].iter().all(|bad| parse_filter(bad).is_err()));
     }
 }

@@ -2,7 +2,7 @@
 
 mod buildah;
 mod cluster;
-mod docker;
+pub(crate) mod docker;
 mod dockerfiles;
 mod guide;
 mod habits;

@@ -11,6 +11,7 @@ use tempfile::TempDir;
 
 use super::world::{ECHO_PORT, echo_server};
 use super::{in_time, sh};
+use crate::builds::docker::docker_sh;
 use crate::cluster::stage::Cluster;
 use crate::stored::{Archive, Stored};
 use crate::support::{Node, PROGRAM, eventually, ids};
@@ -222,6 +223,11 @@ fn assert_fourth_release_runs(node: &Node) {
     let job = node.json(&["job", "ls"])["jobs"][0].take();
     let results = node.cli(&["job", "results", job["id"].as_str().unwrap()]).out;
     assert_eq!(Some(results.lines().count() as u64), job["counts"]["succeeded"].as_u64(), "{results}");
-    let records = node.http("GET", "/v1/records", b"").json();
-    assert!(records["records"]["docker/1/name/counter$"].is_string(), "{records}");
+
+    // The stored container runs beside its agent, as it did. A new one from the stored image is PID 1.
+    let script = "docker start -a counter; docker start counter; docker wait counter; \
+                  for tag in 1 2; do docker run --rm -v new:/new --entrypoint sh team/app:$tag -c 'echo $$'; done";
+    if let Some(output) = docker_sh(node, script) {
+        assert_eq!(output, "2\ncounter\n0\n1\n1\n");
+    }
 }

@@ -1,16 +1,17 @@
-//! Bind mounts, which are copies, and tmpfs mounts.
+//! Bind mounts, which are copies of the host's files.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use agent::build::{BuildRequest, DISK_STAGING};
-use agent::protocol::ToAgent;
+use agent::build::DISK_STAGING;
+use agent::protocol::FromAgent;
+use agent::protocol::workload::{Report, WorkloadRequest};
 
 use super::machine;
 use crate::archives;
 use crate::container_record::{Container, MountKind};
-use crate::engine::{Bind, Engine, Local};
+use crate::engine::{Bind, Copied, Engine, Local};
 use crate::error::{Error, Result, blocking};
 use crate::guest::{self, Guest};
 
@@ -19,72 +20,130 @@ pub(super) fn check(engine: &Engine, container: &Container) -> Result<BTreeMap<S
     let mut binds = BTreeMap::new();
     for mount in container.mounts.iter().filter(|mount| mount.kind == MountKind::Bind) {
         let source = Path::new(&mount.source);
+        if mount.target.ends_with("/docker.sock") && !source.is_file() {
+            return Err(Error::unsupported(
+                "mounts of Docker's socket, because the container runs on another host. For Testcontainers, export all \
+                 variables that `farfork docker` prints; they include TESTCONTAINERS_RYUK_DISABLED",
+            ));
+        }
         if source.exists() && !source.is_file() && !source.is_dir() {
             return Err(Error::unsupported(format!("bind mounts of sockets and devices, such as {}", mount.source)));
         }
         if !mount.is_read_only && !engine.settings.copies_binds {
             return Err(Error::unsupported(format!(
                 "live writable bind mounts, because the container runs on another host. Mount {} with :ro, or start `farfork \
-                 docker` with --copy-binds, which copies it in at the start and back at the exit",
+                 docker` with --copy-binds, which copies it in at the start, and back after each exec and at the exit",
                 mount.source
             )));
         }
+
         let created = if source.exists() { Ok(()) } else { fs::create_dir_all(source) };
         let source = created.and_then(|()| source.canonicalize()).map_err(|error| failure("find", source, &error.into()))?;
-        binds.insert(mount.target.clone(), Bind { source, copied: Default::default() });
+        binds.insert(mount.target.clone(), Bind { source, copied: parking_lot::Mutex::default() });
     }
     Ok(binds)
 }
 
-/// Makes a container's mounts, with new copies of the host's files.
-pub(super) async fn mount(guest: &mut Guest, container: &Container, local: &Local) -> Result<()> {
-    if container.mounts.iter().all(|mount| mount.kind == MountKind::Volume) {
+/// Copies the host's files of the container's mount with this index into the guest, and returns their path there.
+pub(super) async fn copy_in(guest: &mut Guest, index: usize, bind: &Bind, is_writable: bool) -> Result<String> {
+    let source = bind.source.clone();
+    let packing = blocking(move || {
+        let name = PathBuf::from(index.to_string());
+        let archive = archives::write(|builder| Ok(agent::archive::pack(builder, source, name, false).map(drop)?))?;
+        Ok((is_writable.then(|| archives::index(&archive)).transpose()?, archive))
+    });
+    let (digests, archive) = packing.await.map_err(|error| failure("read", &bind.source, &error))?;
+
+    guest::unpack(guest, DISK_STAGING, None, archive).await?;
+    *bind.copied.lock() = digests.map(|index| Copied { index, fingerprint: None });
+    Ok(staging(index))
+}
+
+/// Copies the files that a stopped container has changed in its writable bind mounts to the host. The caller holds its lock.
+pub(super) async fn copy_back(engine: &Engine, container: &Container, local: &Local) -> Result<()> {
+    if !local.has_files_to_copy_back() {
         return Ok(());
     }
-    let bind_of = |target: &str| local.binds.get().and_then(|binds| binds.get(target));
-    if container.mounts.iter().any(|mount| mount.kind == MountKind::Bind && bind_of(&mount.target).is_none()) {
-        return Err(Error::unsupported("starting a container with bind mounts that another `farfork docker` has created"));
-    }
-    // If the last run's files could not be copied back, a new copy would destroy them.
-    copy_back_with(guest, container, local).await?;
-    guest::ask(guest, ToAgent::Build(BuildRequest::Unmount)).await?;
-    for (index, mount) in container.mounts.iter().enumerate().filter(|(_, mount)| mount.kind != MountKind::Volume) {
-        let bind = bind_of(&mount.target);
-        if let Some(Bind { source, copied }) = bind {
-            let (path, is_writable) = (source.clone(), !mount.is_read_only);
-            let packing = blocking(move || {
-                let name = PathBuf::from(index.to_string());
-                let archive = archives::write(|builder| Ok(agent::archive::pack(builder, path, name, false).map(drop)?))?;
-                Ok((is_writable.then(|| archives::index(&archive)).transpose()?, archive))
-            });
-            let (digests, archive) = packing.await.map_err(|error| failure("read", source, &error))?;
-            guest::unpack(guest, DISK_STAGING, None, archive).await?;
-            *copied.lock() = digests;
+
+    let copying = async {
+        let mut guest = machine::connect(engine, container).await?;
+        for (index, bind) in numbered(container, local) {
+            copy_changes(engine, &mut guest, index, bind, None).await?;
+            *bind.copied.lock() = None;
         }
-        let (source, target) = (bind.map(|_| format!("{DISK_STAGING}/{index}")), mount.target.clone());
-        guest::ask(guest, ToAgent::Build(BuildRequest::Mount { source, target, is_read_only: mount.is_read_only })).await?;
+        Ok::<(), Error>(())
+    };
+    copying.await.map_err(|error| {
+        if !error.is_gone() {
+            return error;
+        }
+        forget(local);
+        Error::failed(format!("the latest changes in its bind mounts are lost: {error}"))
+    })
+}
+
+/// Copies the changes that a running container has made so far. A failure is only a warning, since the exit repeats the copy.
+pub(super) async fn copy_back_while_running(engine: &Engine, container: &Container) {
+    let local = engine.local(&container.id);
+    if !local.has_files_to_copy_back() {
+        return;
     }
+
+    let _lock = local.lock.lock().await;
+    let copying = async {
+        let mut guest = machine::connect(engine, container).await?;
+        let has_fingerprints = guest::is_current(&mut guest).await?;
+        for (index, bind) in numbered(container, &local).filter(|(_, bind)| bind.copied.lock().is_some()) {
+            let fingerprint = if has_fingerprints { fingerprint(&mut guest, index).await? } else { None };
+            copy_changes(engine, &mut guest, index, bind, fingerprint).await?;
+        }
+        Ok::<(), Error>(())
+    };
+    if let Err(error) = copying.await
+        && local.has_files_to_copy_back()
+    {
+        engine.warn(&container.name, error);
+    }
+}
+
+/// Notes that the guest's copies have no changes for the host.
+pub(super) fn forget(local: &Local) {
+    for bind in local.binds.get().into_iter().flat_map(BTreeMap::values) {
+        *bind.copied.lock() = None;
+    }
+}
+
+/// Returns this socket's bind mounts of a container, with their indexes among its mounts.
+fn numbered<'a>(container: &'a Container, local: &'a Local) -> impl Iterator<Item = (usize, &'a Bind)> + Send {
+    container.mounts.iter().enumerate().filter_map(|(index, mount)| Some((index, local.binds.get()?.get(&mount.target)?)))
+}
+
+async fn fingerprint(guest: &mut Guest, index: usize) -> Result<Option<u64>> {
+    match guest::ask_workload(guest, WorkloadRequest::Fingerprint { path: staging(index) }).await? {
+        FromAgent::Workload(Report::Fingerprint(fingerprint)) => Ok(fingerprint),
+        _ => Err(guest::unexpected()),
+    }
+}
+
+/// Copies the changes in one mount, unless its files had the same `fingerprint` before the last copy.
+async fn copy_changes(engine: &Engine, guest: &mut Guest, index: usize, bind: &Bind, fingerprint: Option<u64>) -> Result<()> {
+    let Some(old) = bind.copied.lock().clone() else { return Ok(()) };
+    if fingerprint.is_some() && fingerprint == old.fingerprint {
+        return Ok(());
+    }
+
+    let archive = guest::download(guest, staging(index)).await?;
+    let to = bind.source.clone();
+    let deletes = engine.settings.copies_deletions;
+    let unpacked = blocking(move || archives::unpack_changes(&archive, &old.index, &to, deletes)).await;
+
+    let index = unpacked.map_err(|error| failure("copy back", &bind.source, &error))?;
+    *bind.copied.lock() = Some(Copied { index, fingerprint });
     Ok(())
 }
 
-/// Copies the files that a container has changed in its writable bind mounts to the host.
-pub(super) async fn copy_back(engine: &Engine, container: &Container, local: &Local) -> Result<()> {
-    if local.has_files_to_copy_back() {
-        copy_back_with(&mut machine::connect(engine, container).await?, container, local).await?;
-    }
-    Ok(())
-}
-
-async fn copy_back_with(guest: &mut Guest, container: &Container, local: &Local) -> Result<()> {
-    for (index, mount) in container.mounts.iter().enumerate() {
-        let Some(Bind { source, copied }) = local.binds.get().and_then(|binds| binds.get(&mount.target)) else { continue };
-        let Some(old) = copied.lock().clone() else { continue };
-        let (archive, to) = (guest::download(guest, format!("{DISK_STAGING}/{index}")).await?, source.clone());
-        let unpacked = blocking(move || archives::unpack_changes(&archive, &old, &to)).await;
-        unpacked.map_err(|error| failure("copy back", source, &error))?;
-        *copied.lock() = None;
-    }
-    Ok(())
+fn staging(index: usize) -> String {
+    format!("{DISK_STAGING}/{index}")
 }
 
 fn failure(action: &str, source: &Path, error: &Error) -> Error {

@@ -2,23 +2,21 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use api::ErrorCode;
-use api::rules::TEMPLATE_LABEL;
-use api::wire::{Egress, ForkRequest, ForkSource, RateLimits, Terms, VolumeMode, VolumeMount};
+use api::rules::{SERVICE_LABEL, TEMPLATE_LABEL};
+use api::wire::{Egress, ForkRequest, ForkSource, RateLimits, Terms};
 use bollard_stubs::models::{ContainerConfig, HealthConfig};
 use hyper::StatusCode;
 use serde_json::json;
 
-use super::options::{Options, tcp_port};
-use super::{binds, machine, monitor};
-use crate::container_record::{Container, Mount, Named, Port, Run, Status, check_name, given, name_in_use};
-use crate::engine::{Engine, Local};
+use super::options::{self, MountOptions, Options, tcp_port};
+use super::{binds, joins, machine, mounts, removal};
+use crate::container_record::{Container, Mount, MountKind, Named, Port, Run, Status, check_name, find, given, name_in_use};
+use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::http::{self, Call, Response};
-use crate::images::pull;
-use crate::images::record::{self as images, Image};
+use crate::images::record::{self as image_record, Image};
 use crate::records::{add, new_id};
-use crate::{networks, times, volumes};
+use crate::{images, networks, times, volumes};
 
 /// Label of a machine with the ID of its container.
 const CONTAINER_LABEL: &str = "docker.container";
@@ -28,8 +26,8 @@ const UNRECORDED_LIFETIME_MS: u64 = 120_000;
 const CAPACITY_TIMEOUT_MS: u64 = 30_000;
 
 pub(crate) async fn create(engine: &Engine, mut call: Call) -> Result<Response> {
-    let options = Options::parse(call.json().await?)?;
-    images::check_platform(&call)?;
+    let mut options = Options::parse(call.json().await?)?;
+    image_record::check_platform(&call)?;
     let id = new_id();
     let name = call.value("name").map_or_else(|| format!("container_{id:.12}"), |name| name.trim_start_matches('/').to_owned());
     check_name("container", &name)?;
@@ -38,27 +36,73 @@ pub(crate) async fn create(engine: &Engine, mut call: Call) -> Result<Response> 
     {
         return Err(name_in_use(&name, &other));
     }
-    let image = images::find(engine, options.config.image.as_deref().unwrap_or_default()).await?.0.value;
-    let (size, cpu_millis) = options.size(engine.settings.size);
-    let Options { config, host, mounts, mut ports, networks, hosts, warnings } = options;
-    let mut config = merged(config, &image.config);
+
+    let image = image_record::find(engine, options.config.image.as_deref().unwrap_or_default()).await?.0.value;
+    let mut container = describe(engine, id, name, &image, &mut options).await?;
+    let binds = binds::check(engine, &container)?;
+    options.warnings.extend(joins::warnings(&container));
+
+    container.machine = fork(engine, &container, &image).await?;
+    let local = engine.local(&container.id);
+    let lock = local.lock.lock().await;
+    local.binds.get_or_init(|| binds);
+    let registered = register(engine, &container, &options.mounts).await;
+    drop(lock);
+    if let Err(error) = registered {
+        // The machine's lifetime ends it if this fails too.
+        let _ = removal::destroy(engine, &container, true, true).await;
+        return Err(error);
+    }
+
+    container.report(engine, "create", &[]);
+    Ok(http::json(StatusCode::CREATED, &json!({"Id": container.id, "Warnings": options.warnings})))
+}
+
+/// Returns the record of a new container, which has no machine yet.
+async fn describe(engine: &Engine, id: String, name: String, image: &Image, options: &mut Options) -> Result<Container> {
+    let host = options.host.clone();
+    let mut config = merged(options.config.clone(), &image.config);
     config.hostname = given(&config.hostname).or_else(|| Some(format!("{id:.12}")));
+
+    let mut ports = options.ports.clone();
     if host.publish_all_ports == Some(true) {
         let exposed = config.exposed_ports.iter().flatten().filter_map(|port| tcp_port(port));
-        let more: Vec<u16> = exposed.filter(|guest| ports.iter().all(|port| port.guest != *guest)).collect();
-        ports.extend(more.into_iter().map(|guest| Port { guest, host: 0 }));
+        let more = exposed.filter(|guest| options.ports.iter().all(|port| port.guest != *guest));
+        ports.extend(more.map(|guest| Port { guest, host: 0 }));
     }
-    let mut container = Container {
+
+    for source in host.volumes_from.iter().flatten() {
+        inherit_mounts(engine, source, &mut options.mounts).await?;
+    }
+    let mounts = options.mounts.complete(config.volumes.as_deref().unwrap_or_default(), &mut options.warnings)?;
+
+    let mut networks = BTreeMap::new();
+    let mut endpoints = BTreeMap::new();
+    for (given, endpoint) in &options.networks {
+        let network = networks::find(engine, given).await?;
+        // The network mode may name a network by its ID, and the settings by its name.
+        if *endpoint != Default::default() {
+            endpoints.insert(network.name.clone(), endpoint.clone());
+        }
+        networks.insert(network.name, network.id);
+    }
+
+    let container = Container {
         id,
         name,
         created_ns: times::now(),
         image_id: image.id.clone(),
         config,
+        size: options::size(&host, engine.settings.size).0,
+        is_pid_1: host.init != Some(true) && host.pid_mode.as_deref() != Some("host"),
         host,
-        size,
         mounts,
-        networks: BTreeMap::new(),
-        hosts,
+        networks,
+        endpoints,
+        address: None,
+        is_reconnected: false,
+        written_bytes: 0,
+        hosts: options.hosts.clone(),
         ports,
         machine: String::new(),
         status: Status::Created,
@@ -70,89 +114,90 @@ pub(crate) async fn create(engine: &Engine, mut call: Call) -> Result<Response> 
     if container.command().is_empty() {
         return Err(Error::invalid("no command specified"));
     }
-    let binds = binds::check(engine, &container)?;
-    let mut is_online = false;
-    for name in networks {
-        let network = networks::find(engine, &name).await?;
-        network.check_is_alone(engine, &container.labels()).await?;
-        is_online |= !network.is_internal;
-        container.networks.insert(network.name, network.id);
-    }
-    container.machine = fork(engine, &container, &image, is_online, cpu_millis).await?;
-    if let Err(error) = register(engine, &container).await {
-        monitor::destroy(engine, &container, &Local::default(), true).await.unwrap_or_default();
-        return Err(error);
-    }
-    engine.local(&container.id).binds.get_or_init(|| binds);
-    container.report(engine, "create", &[]);
-    Ok(http::json(StatusCode::CREATED, &json!({"Id": container.id, "Warnings": warnings})))
+    Ok(container)
 }
 
-async fn register(engine: &Engine, container: &Container) -> Result<()> {
+/// Adds the volumes and bind mounts of `CONTAINER[:ro]`.
+async fn inherit_mounts(engine: &Engine, source: &str, mounts: &mut MountOptions) -> Result<()> {
+    let (name, mode) = source.split_once(':').unwrap_or((source, "rw"));
+    if !["ro", "rw"].contains(&mode) {
+        return Err(Error::invalid(format!("invalid mode: {mode:.40}")));
+    }
+
+    let other = find(engine, name).await?;
+    let local = engine.local(&other.id);
+    for mount in other.mounts.iter().filter(|mount| mount.kind != MountKind::Tmpfs) {
+        // Host paths are never taken from a record.
+        let source = match local.binds.get().and_then(|binds| binds.get(&mount.target)) {
+            _ if mount.kind == MountKind::Volume => mount.source.clone(),
+            Some(bind) => bind.source.to_string_lossy().into_owned(),
+            None => {
+                return Err(Error::unsupported(format!(
+                    "the bind mounts of {name}, which another `farfork docker` has created"
+                )));
+            }
+        };
+        mounts.inherit(&Mount { source, ..mount.clone() }, mode == "ro");
+    }
+    Ok(())
+}
+
+/// Records a container, and creates its volumes.
+async fn register(engine: &Engine, container: &Container, options: &MountOptions) -> Result<()> {
     let Container { id, name, .. } = container;
     while !engine.records.commit(vec![add(id, container), add(name, &Named(id.clone()))]).await? {
         if let Some(other) = engine.records.get::<Named>(name).await? {
             return Err(name_in_use(name, &other));
         }
     }
-    machine::keep(engine, container).await
+    machine::keep(engine, container).await?;
+
+    // The record comes first, so that `volume prune` leaves these alone.
+    let mut unfilled = Vec::new();
+    for mount in container.volumes() {
+        let labels = options.labels.get(&mount.source).cloned().unwrap_or_default();
+        let is_new = volumes::ensure(engine, &mount.source, labels, mount.is_anonymous).await?;
+        if is_new && !mount.has_flag("nocopy") && (mount.is_read_only || !mount.is_anonymous) {
+            unfilled.push(mount.clone());
+        }
+    }
+    mounts::fill(engine, container, &unfilled).await
 }
 
-/// Forks the container's machine, and returns its ID.
-async fn fork(
-    engine: &Engine,
-    container: &Container,
-    image: &Image,
-    is_online: bool,
-    cpu_millis: Option<u64>,
-) -> Result<String> {
-    let mount = |mount: &Mount| VolumeMount {
-        name: mount.source.clone(),
-        path: mount.target.clone(),
-        mode: if mount.is_read_only { VolumeMode::Ro } else { VolumeMode::Rw },
-    };
-    let labels =
-        [(CONTAINER_LABEL, container.id.clone()), (TEMPLATE_LABEL, container.config.image.clone().unwrap_or_default())];
+/// Forks a machine for the container, and returns its ID. The machine ends unless [`machine::keep`] follows.
+pub(super) async fn fork(engine: &Engine, container: &Container, image: &Image) -> Result<String> {
+    let mut is_online = false;
+    for name in container.networks.keys() {
+        is_online |= !networks::find(engine, name).await?.is_internal;
+    }
+
+    let service = container.labels().remove(joins::COMPOSE_SERVICE_LABEL).unwrap_or_else(|| container.name.clone());
+    let labels = [
+        (CONTAINER_LABEL, container.id.clone()),
+        (SERVICE_LABEL, service),
+        (TEMPLATE_LABEL, container.config.image.clone().unwrap_or_default()),
+    ];
     let terms = Terms {
         labels: labels.into_iter().map(|(name, value)| (name.to_owned(), value)).collect(),
         lifetime_ms: Some(UNRECORDED_LIFETIME_MS),
         egress: is_online.then(Egress::default),
-        rate_limits: RateLimits { cpu_millis, ..RateLimits::default() },
-        volumes: container.volumes().map(mount).collect(),
+        rate_limits: RateLimits { cpu_millis: options::size(&container.host, container.size).1, ..RateLimits::default() },
+        networks: joins::joins(container, false),
         ..Terms::default()
     };
-    for volume in &terms.volumes {
-        volumes::ensure(engine, &volume.name, BTreeMap::new()).await?;
-    }
-    let mut image = image.clone();
-    let mut is_fresh = false;
-    let forked = loop {
-        let forking = async {
-            let from = ForkSource::Template(pull::with_size(engine, &image, container.size).await?);
-            let request = ForkRequest { terms: terms.clone(), wait_ms: Some(CAPACITY_TIMEOUT_MS), ..ForkRequest::of(from) };
-            Ok::<_, Error>(engine.client.fork(&request).await?)
-        };
-        match forking.await {
-            Err(error) if error.is(ErrorCode::UnknownTemplate) && !std::mem::replace(&mut is_fresh, true) => {
-                image = pull::again(engine, image).await?;
-            }
-            Err(error) if error.is(ErrorCode::VolumeInUse) => return Err(volume_in_use(engine, container, error).await),
-            forked => break forked?,
+    let from = ForkSource::Template(images::template_for(engine, image, container.size).await?);
+    let mut request = ForkRequest { terms, wait_ms: Some(CAPACITY_TIMEOUT_MS), ..ForkRequest::of(from) };
+
+    let forking = async || Ok(engine.client.fork(&request).await?);
+    let forked = match networks::on_one_node(engine, container.networks.keys(), None, forking).await {
+        Err(error) if !request.terms.networks.is_empty() && networks::is_unavailable(&error) => {
+            joins::check_is_alone(engine, container, &error).await?;
+            request.terms.networks.clear();
+            engine.client.fork(&request).await?
         }
+        forked => forked?,
     };
     forked.value.children.first().map(|child| child.id.to_string()).ok_or_else(|| Error::failed("no machine was started"))
-}
-
-async fn volume_in_use(engine: &Engine, container: &Container, error: Error) -> Error {
-    let others = engine.records.list::<Container>("").await.unwrap_or_default();
-    let writers = || others.iter().map(|other| &other.value).filter(|other| other.volumes().any(|mount| !mount.is_read_only));
-    let shared = container.volumes().find_map(|mount| Some((mount, volumes::users(writers(), &mount.source).pop()?)));
-    shared.map_or(error, |(mount, other)| {
-        Error::unsupported(format!(
-            "two containers that write to one volume, even if one is stopped: remove {}, or mount {} with :ro",
-            other.name, mount.source
-        ))
-    })
 }
 
 /// Completes a container's settings with those of its image.
@@ -177,9 +222,25 @@ pub(crate) fn merged(mut config: ContainerConfig, image: &dockerfile::Config) ->
     exposed.extend(image.exposed_ports.keys().cloned());
     exposed.sort();
     exposed.dedup();
+
+    let volumes = config.volumes.get_or_insert_default();
+    volumes.extend(image.volumes.keys().cloned());
+    volumes.sort();
+    volumes.dedup();
+    config.volumes = config.volumes.filter(|volumes| !volumes.is_empty());
+
     if let Some(check) = &image.healthcheck {
         let own = config.healthcheck.get_or_insert_with(HealthConfig::default);
         own.test = list(own.test.as_deref().unwrap_or_default()).or_else(|| list(&check.test));
+        for (own, inherited) in [
+            (&mut own.interval, check.interval),
+            (&mut own.timeout, check.timeout),
+            (&mut own.start_period, check.start_period),
+            (&mut own.start_interval, check.start_interval),
+            (&mut own.retries, check.retries),
+        ] {
+            *own = own.filter(|value| *value != 0).or(inherited);
+        }
     }
     config
 }

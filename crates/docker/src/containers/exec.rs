@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use agent::protocol::workload::WorkloadRequest;
 use agent::protocol::{FromAgent, ToAgent};
 use agent::sandbox::{ProgramSelector, Spawn};
 use bollard_stubs::models::{ExecConfig, ExecStartConfig};
@@ -9,10 +10,10 @@ use hyper::StatusCode;
 use serde_json::json;
 use tokio::sync::mpsc;
 
-use super::machine;
-use super::monitor::warn_if_avx_is_missing;
-use super::streams::resize_program;
-use crate::container_record::{Container, Status, find, given, terminal_size, variables};
+use super::detach_keys::DetachKeys;
+use super::streams::{forward_input, resize_program};
+use super::{binds, follower, machine};
+use crate::container_record::{Container, Status, find, given, shown_pid, terminal_size, variables};
 use crate::engine::{Engine, Exec};
 use crate::error::{Error, Result};
 use crate::guest::{self, Guest, KILLED};
@@ -20,9 +21,9 @@ use crate::http::{self, Call, Response, Sink};
 use crate::records::new_id;
 use crate::times;
 
-async fn usable(engine: &Engine, given: &str) -> Result<Container> {
-    let container = find(engine, given).await?.value;
-    container.check_is_running()?;
+async fn usable(engine: &Arc<Engine>, given: &str) -> Result<Container> {
+    let container = follower::find_current(engine, given).await?.value;
+    container.check_has_program()?;
     if container.status == Status::Paused {
         return Err(Error::conflict(format!("Container {given} is paused, unpause the container before exec")));
     }
@@ -38,12 +39,15 @@ fn change(engine: &Engine, id: &str, change: impl FnOnce(&mut Exec)) -> Result<E
     Ok(old)
 }
 
-pub(crate) async fn create(engine: &Engine, given: &str, mut call: Call) -> Result<Response> {
+pub(crate) async fn create(engine: &Arc<Engine>, given: &str, mut call: Call) -> Result<Response> {
     let config: ExecConfig = call.json().await?;
     if config.cmd.as_ref().is_none_or(Vec::is_empty) {
         return Err(Error::invalid("No exec command specified"));
     }
-    let (container, id) = (usable(engine, given).await?.id, new_id());
+    DetachKeys::parse(config.detach_keys.as_deref())?;
+
+    let container = usable(engine, given).await?.id;
+    let id = new_id();
     let exec = Exec { container, config, is_started: false, pid: 0, exit_code: None, changed_ns: times::now() };
     engine.execs.lock().insert(id.clone(), exec);
     Ok(http::json(StatusCode::CREATED, &json!({"Id": id})))
@@ -65,7 +69,12 @@ pub(crate) async fn start(engine: &Arc<Engine>, id: &str, mut call: Call) -> Res
     program.terminal = has_terminal.then(|| terminal_size(options.console_size.as_deref().or(config.console_size.as_deref())));
     program.has_input = config.attach_stdin == Some(true) && !is_detached;
     let (name, has_input) = (program.arguments.first().cloned().unwrap_or_default(), program.has_input);
-    let started = match guest::ask(&mut guest, ToAgent::Spawn(Spawn { program, tag: None, deadline_ms: None })).await {
+    let keys = Some(DetachKeys::parse(config.detach_keys.as_deref())?).filter(|_| has_terminal);
+
+    let spawn = Spawn { program, tag: None, deadline_ms: None };
+    let is_current = guest::is_current(&mut guest).await?;
+    let request = if is_current { ToAgent::Workload(WorkloadRequest::Spawn(spawn)) } else { ToAgent::Spawn(spawn) };
+    let started = match guest::ask(&mut guest, request).await {
         Ok(FromAgent::Started { pid }) => change(engine, id, |exec| exec.pid = pid).map(|_| pid),
         other => Err(other.err().unwrap_or_else(guest::unexpected)),
     };
@@ -87,7 +96,11 @@ pub(crate) async fn start(engine: &Arc<Engine>, id: &str, mut call: Call) -> Res
         let (response, sink, input) = call.streams(is_raw);
         (response, Some(sink), input)
     };
-    let output = Printer { sink, is_raw, wants: [config.attach_stdout, config.attach_stderr].map(|flag| flag == Some(true)) };
+    let output = Printer {
+        sink: sink.into(),
+        is_raw,
+        wants: [config.attach_stdout, config.attach_stderr].map(|flag| flag == Some(true)),
+    };
     tokio::spawn(async move {
         let code = match started {
             Err((code, message)) => {
@@ -96,8 +109,9 @@ pub(crate) async fn start(engine: &Arc<Engine>, id: &str, mut call: Call) -> Res
             }
             Ok(pid) => {
                 let feeding = async {
-                    if has_input && let Ok(guest) = machine::connect(&engine, &container).await {
-                        guest::feed(guest, ProgramSelector::Pid(pid), input, !has_terminal).await.unwrap_or_default();
+                    let which = ProgramSelector::Pid(pid);
+                    if has_input && forward_input(&engine, &container, which, input, keys, !has_terminal).await {
+                        output.close().await;
                     }
                     std::future::pending().await
                 };
@@ -107,9 +121,10 @@ pub(crate) async fn start(engine: &Arc<Engine>, id: &str, mut call: Call) -> Res
                 }
             }
         };
-        warn_if_avx_is_missing(&engine, &container, code).await;
+        machine::warn_if_avx_is_missing(&engine, &container, code).await;
+        binds::copy_back_while_running(&engine, &container).await;
 
-        // Clients ask for the exit code as soon as the output ends.
+        // Clients ask for the exit code, and read the files, as soon as the output ends.
         finish(&engine, code);
         drop(output);
     });
@@ -117,16 +132,21 @@ pub(crate) async fn start(engine: &Arc<Engine>, id: &str, mut call: Call) -> Res
 }
 
 struct Printer {
-    sink: Option<Sink>,
+    sink: tokio::sync::Mutex<Option<Sink>>,
     is_raw: bool,
     /// Whether standard output and standard error are wanted.
     wants: [bool; 2],
 }
 
 impl Printer {
+    /// Disconnects the client. The program keeps running.
+    async fn close(&self) {
+        self.sink.lock().await.take();
+    }
+
     /// Sends output. The program keeps running if its client has disconnected.
     async fn print(&self, is_stderr: bool, bytes: &[u8]) {
-        if let Some(sink) = self.sink.as_ref().filter(|_| self.wants[usize::from(is_stderr)]) {
+        if let Some(sink) = self.sink.lock().await.as_ref().filter(|_| self.wants[usize::from(is_stderr)]) {
             sink.output(self.is_raw, is_stderr, bytes).await.unwrap_or_default();
         }
     }
@@ -143,7 +163,7 @@ async fn relay(mut guest: Guest, output: &Printer) -> i32 {
                 output
                     .print(
                         true,
-                        b"farfork: the connection to the container was lost: it was removed or moved, or its node failed\n",
+                        b"farfork: the connection to the container was lost: it was removed, paused or moved, or its node failed\n",
                     )
                     .await;
                 return KILLED;
@@ -164,9 +184,9 @@ pub(crate) fn inspect(engine: &Engine, id: &str) -> Result<Response> {
     let Exec { container, config, is_started, pid, exit_code, .. } = change(engine, id, |_| {})?;
     let command = config.cmd.unwrap_or_default();
     Ok(http::ok(&json!({
-        "ID": id, "ContainerID": container, "Running": is_started && exit_code.is_none(), "ExitCode": exit_code, "Pid": pid,
+        "ID": id, "ContainerID": container, "Running": is_started && exit_code.is_none(), "ExitCode": exit_code, "Pid": shown_pid(pid),
         "OpenStdin": config.attach_stdin == Some(true), "OpenStdout": config.attach_stdout == Some(true),
-        "OpenStderr": config.attach_stderr == Some(true), "CanRemove": false, "DetachKeys": "",
+        "OpenStderr": config.attach_stderr == Some(true), "CanRemove": false, "DetachKeys": config.detach_keys.unwrap_or_default(),
         "ProcessConfig": {
             "entrypoint": command.first(), "arguments": command.get(1..), "tty": config.tty == Some(true), "privileged": false,
             "user": config.user.unwrap_or_default(),

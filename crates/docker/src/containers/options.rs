@@ -1,30 +1,41 @@
 //! Checks the options of a new container. Each is honoured, refused, or ignored with a warning.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
-use std::path::{Component, Path, PathBuf};
+mod mounts;
 
-use bollard_stubs::models::{ContainerConfig, HostConfig, MountType, NetworkingConfig};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+
+use bollard_stubs::models::{ContainerConfig, EndpointSettings, HostConfig, NetworkingConfig, RestartPolicyNameEnum};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
-use crate::container_record::{Mount, MountKind, Port, check_name, given};
+use crate::container_record::{Endpoint, Port, check_name, given};
 use crate::engine::Size;
 use crate::error::{Error, Result};
 use crate::http::is_empty;
+pub(crate) use mounts::MountOptions;
 
-/// The keys that are honoured, at the top and in `HostConfig`. In its own kernel, root has all privileges anyway.
+/// The keys that are honoured, at the top and in `HostConfig`. In its own kernel, root has all privileges and devices anyway.
 const CONFIG: &str = "ArgsEscaped AttachStderr AttachStdin AttachStdout Cmd Entrypoint Env ExposedPorts Healthcheck HostConfig \
     Hostname Image Labels NetworkDisabled NetworkingConfig OnBuild OpenStdin Shell StdinOnce StopSignal StopTimeout Tty User \
     Volumes WorkingDir";
-const HOST: &str = "AutoRemove Binds CapAdd ConsoleSize ContainerIDFile CpuPeriod CpuQuota ExtraHosts Init Memory Mounts NanoCpus \
-    NetworkMode PortBindings Privileged PublishAllPorts Tmpfs";
+const HOST: &str = "AutoRemove Binds CapAdd ConsoleSize ContainerIDFile CpuPeriod CpuQuota ExtraHosts GroupAdd Init Links LogConfig \
+    Memory Mounts NanoCpus NetworkMode PortBindings Privileged PublishAllPorts ReadonlyRootfs RestartPolicy Sysctls Tmpfs VolumesFrom";
 /// The keys of `HostConfig` that protect or share a host's kernel, and so are harmless to ignore. All others are refused.
 const HARMLESS: &str = "Annotations BlkioDeviceReadBps BlkioDeviceReadIOps BlkioDeviceWriteBps BlkioDeviceWriteIOps BlkioWeight \
-    BlkioWeightDevice CapDrop CgroupParent CgroupnsMode CpuShares CpusetCpus CpusetMems Isolation LogConfig MaskedPaths \
+    BlkioWeightDevice CapDrop CgroupParent CgroupnsMode CpuShares CpusetCpus CpusetMems DeviceCgroupRules Isolation MaskedPaths \
     MemoryReservation MemorySwap MemorySwappiness OomKillDisable OomScoreAdj PidsLimit ReadonlyPaths Runtime SecurityOpt ShmSize \
     StorageOpt Ulimits UsernsMode";
+/// The keys of `HostConfig` that share a namespace. With `host`, that is the namespace of the container's own machine.
+const NAMESPACES: &str = "IpcMode PidMode UTSMode";
+/// Docker's log drivers, other than `json-file` and `none`.
+const LOG_DRIVERS: &str = "awslogs etwlogs fluentd gcplogs gelf journald local splunk syslog";
+/// The address at which guests reach the loopback interface of their node's host.
+const HOST_GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 0, 1);
+/// Linux's real-time signals, without the two that the C library keeps.
+const SIGRTMIN: i32 = 34;
+const SIGRTMAX: i32 = 64;
 /// RAM that a machine gets for its kernel, in addition to its container's limit.
 const KERNEL_BYTES: u64 = 64 << 20;
 const MEMORY_BYTES_MIN: u64 = 128 << 20;
@@ -34,10 +45,10 @@ const CPU_PERIOD_US: i64 = 100_000;
 pub(crate) struct Options {
     pub(crate) config: ContainerConfig,
     pub(crate) host: HostConfig,
-    pub(crate) mounts: Vec<Mount>,
+    pub(crate) mounts: MountOptions,
     pub(crate) ports: Vec<Port>,
-    /// Names or IDs of the networks.
-    pub(crate) networks: Vec<String>,
+    /// The settings of the networks, by name or ID.
+    pub(crate) networks: BTreeMap<String, Endpoint>,
     /// Lines for /etc/hosts.
     pub(crate) hosts: Vec<String>,
     pub(crate) warnings: Vec<String>,
@@ -50,106 +61,54 @@ impl Options {
                 *word = json!([word]);
             }
         }
-        let mut warnings: Vec<String> = set_keys(&body, CONFIG).map(ignored).collect();
-        let host = body.remove("HostConfig").and_then(|host| host.as_object().cloned()).unwrap_or_default();
-        for key in set_keys(&host, HOST) {
-            if !has(HARMLESS, key) {
-                return Err(Error::unsupported(format!("the option HostConfig.{key:.80}")));
-            }
-            warnings.push(ignored(key));
+        let mut host = body.remove("HostConfig").and_then(|host| host.as_object().cloned()).unwrap_or_default();
+        // Docker's SDK for Python sends this beside `HostConfig`.
+        if let Some(runtime) = body.remove("Runtime") {
+            host.entry("Runtime").or_insert(runtime);
         }
+
+        let mut warnings: Vec<String> = set_keys(&body, CONFIG).map(ignored).collect();
+        warnings.extend(check_keys(&host, HOST)?);
+
         let networking: Option<NetworkingConfig> = typed(body.remove("NetworkingConfig").unwrap_or_default())?;
-        let (config, host) = (typed(body.into())?, typed(host.into())?);
-        let (mounts, ports, networks, hosts) = Default::default();
-        let mut options = Self { config, host, mounts, ports, networks, hosts, warnings };
-        options.parse_mounts()?;
+        let config: ContainerConfig = typed(body.into())?;
+        let host: HostConfig = typed(host.into())?;
+        let mounts = MountOptions::parse(&host, &mut warnings)?;
+        let mut options =
+            Self { config, host, mounts, ports: Vec::new(), networks: BTreeMap::new(), hosts: Vec::new(), warnings };
         options.parse_ports()?;
         options.parse_networks(networking.unwrap_or_default())?;
-        if given(&options.config.working_dir).is_some_and(|directory| !directory.starts_with('/')) {
-            return Err(Error::invalid("the working directory is invalid, it needs to be an absolute path"));
-        }
-        options.config.stop_signal.iter().filter(|name| !name.is_empty()).try_for_each(|name| signal(name).map(drop))?;
+        options.parse_hosts()?;
+        options.check_log_driver()?;
+        options.check_program()?;
         Ok(options)
     }
 
-    /// Returns the machine's size, and its CPU time in thousandths of a CPU if its vCPUs do not limit that.
-    pub(crate) fn size(&self, default: Size) -> (Size, Option<u64>) {
-        let positive = |value: Option<i64>| u64::try_from(value?).ok().filter(|value| *value > 0);
-        let ram = |limit: u64| (limit + KERNEL_BYTES).next_multiple_of(MEMORY_STEP_BYTES).max(MEMORY_BYTES_MIN);
-        let period = positive(self.host.cpu_period).unwrap_or(CPU_PERIOD_US.unsigned_abs());
-        let of_quota = positive(self.host.cpu_quota).map(|quota| quota.saturating_mul(1000).div_ceil(period));
-        let millis = positive(self.host.nano_cpus).map(|nanos| nanos.div_ceil(1_000_000)).or(of_quota);
-        let memory_bytes = positive(self.host.memory).map_or(default.memory_bytes, ram);
-        let vcpus = millis.map_or(default.vcpus, |millis| millis.div_ceil(1000));
-        (Size { memory_bytes, vcpus }, millis.filter(|millis| millis % 1000 != 0))
+    fn check_program(&self) -> Result<()> {
+        if given(&self.config.working_dir).is_some_and(|directory| !directory.starts_with('/')) {
+            return Err(Error::invalid("the working directory is invalid, it needs to be an absolute path"));
+        }
+        if let Some(name) = given(&self.config.stop_signal) {
+            signal(&name)?;
+        }
+
+        let is_plain = |name: &&String| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+        if let Some(name) = self.host.sysctls.iter().flat_map(|sysctls| sysctls.keys()).find(|name| !is_plain(name)) {
+            return Err(Error::invalid(format!("sysctl {name:.80} is invalid: separate its parts with dots")));
+        }
+        check_restart_policy(&self.host)
     }
 
-    fn parse_mounts(&mut self) -> Result<()> {
-        for text in self.host.binds.clone().into_iter().flatten() {
-            let (source, target, flags) = match text.split(':').collect::<Vec<_>>()[..] {
-                // An anonymous volume is a directory on the container's disk.
-                [_] => continue,
-                [source, target] => (source, target, ""),
-                [source, target, flags] => (source, target, flags),
-                _ => return Err(Error::invalid(format!("invalid volume specification: '{text:.200}'"))),
-            };
-            let unknown = flags.split(',').filter(|flag| !has("ro rw z Z cached delegated consistent rprivate nocopy", flag));
-            self.warnings.extend(unknown.filter(|flag| !flag.is_empty()).map(ignored));
-            let kind = if source.starts_with('/') { MountKind::Bind } else { MountKind::Volume };
-            self.add_mount(kind, source, target, flags.split(',').any(|flag| flag == "ro"))?;
+    fn check_log_driver(&mut self) -> Result<()> {
+        let log = self.host.log_config.clone().unwrap_or_default();
+        let driver = log.typ.unwrap_or_default();
+        if has(LOG_DRIVERS, &driver) {
+            self.warnings.push(ignored(&format!("LogConfig {driver}")));
+        } else if !["", "json-file", "none"].contains(&driver.as_str()) {
+            return Err(Error::invalid(format!("logger: no log driver named '{driver:.80}' is registered")));
+        } else if is_set(&log.config) {
+            self.warnings.push(ignored("LogConfig.Config"));
         }
-        for mount in self.host.mounts.clone().into_iter().flatten() {
-            let (source, target) = (mount.source.unwrap_or_default(), mount.target.unwrap_or_default());
-            if mount.volume_options.is_some_and(|of| given(&of.subpath).is_some() || is_set(&of.driver_config)) {
-                return Err(Error::unsupported("subpaths and drivers of volumes"));
-            }
-            self.warnings.extend(is_set(&mount.tmpfs_options).then(|| ignored("TmpfsOptions")));
-            let is_created = mount.bind_options.is_some_and(|of| of.create_mountpoint == Some(true));
-            let kind = match mount.typ {
-                Some(MountType::BIND) if !is_created && !Path::new(&source).exists() => {
-                    return Err(Error::invalid(format!("bind source path does not exist: {source:.200}")));
-                }
-                Some(MountType::BIND) => MountKind::Bind,
-                Some(MountType::VOLUME) if source.is_empty() => continue,
-                Some(MountType::VOLUME) => MountKind::Volume,
-                Some(MountType::TMPFS) => MountKind::Tmpfs,
-                _ => return Err(Error::unsupported("mounts of other types than bind, volume and tmpfs")),
-            };
-            self.add_mount(kind, &source, &target, mount.read_only == Some(true))?;
-        }
-        for (target, flags) in self.host.tmpfs.clone().into_iter().flatten() {
-            self.warnings.extend((!has("ro rw", &flags) && !flags.is_empty()).then(|| ignored(&format!("Tmpfs {flags}"))));
-            self.add_mount(MountKind::Tmpfs, "", &target, flags.split(',').any(|flag| flag == "ro"))?;
-        }
-        self.mounts.sort_by(|one, other| one.target.cmp(&other.target));
-        // Volumes are mounted first.
-        let (volumes, others): (Vec<&Mount>, Vec<&Mount>) =
-            self.mounts.iter().partition(|mount| mount.kind == MountKind::Volume);
-        if let Some(volume) =
-            volumes.iter().find(|volume| others.iter().any(|other| Path::new(&volume.target).starts_with(&other.target)))
-        {
-            return Err(Error::unsupported(format!("a named volume within a bind or tmpfs mount, as at {}", volume.target)));
-        }
-        Ok(())
-    }
-
-    fn add_mount(&mut self, kind: MountKind, source: &str, target: &str, is_read_only: bool) -> Result<()> {
-        let path: PathBuf = Path::new(target).components().collect();
-        if !path.has_root() || path.parent().is_none() || path.components().any(|part| part == Component::ParentDir) {
-            return Err(Error::invalid(format!("invalid mount path: '{target:.200}' must be absolute, and cannot be '/'")));
-        }
-        let target = path.to_string_lossy().into_owned();
-        if self.mounts.iter().any(|other| other.target == target) {
-            return Err(Error::invalid(format!("Duplicate mount point: {target}")));
-        }
-        match kind {
-            MountKind::Volume => check_name("volume", source)?,
-            MountKind::Bind if !source.starts_with('/') => {
-                return Err(Error::invalid("a bind source must be an absolute path"));
-            }
-            _ => {}
-        }
-        self.mounts.push(Mount { kind, source: source.to_owned(), target, is_read_only });
         Ok(())
     }
 
@@ -170,33 +129,136 @@ impl Options {
     }
 
     fn parse_networks(&mut self, networking: NetworkingConfig) -> Result<()> {
-        self.networks.push(given(&self.host.network_mode).unwrap_or_else(|| "default".to_owned()));
-        for (name, endpoint) in networking.endpoints_config.into_iter().flatten() {
-            if is_set(&endpoint.ipam_config) || is_set(&endpoint.links) || is_set(&endpoint.mac_address) {
-                return Err(Error::unsupported("fixed addresses and links of containers"));
-            }
-            for alias in endpoint.aliases.into_iter().flatten() {
-                check_name("host", &alias)?;
-                self.hosts.push(format!("127.0.1.1\t{alias}"));
-            }
-            self.networks.push(name);
+        let named = |name: String| if name == "default" { "bridge".to_owned() } else { name };
+        let mode = named(given(&self.host.network_mode).unwrap_or_else(|| "default".to_owned()));
+        for (name, settings) in networking.endpoints_config.into_iter().flatten() {
+            self.networks.insert(named(name), endpoint(settings, &mut self.warnings)?);
         }
-        if let Some(mode) = self.networks.iter().find(|name| *name == "host" || name.starts_with("container:")) {
-            return Err(Error::unsupported(format!("the network mode {mode:.80}; publish ports with -p instead")));
+
+        let links = self.host.links.clone().unwrap_or_default();
+        if mode == "bridge" && !links.is_empty() {
+            return Err(Error::unsupported("links on the default network; create a network for the containers"));
+        }
+        self.networks.entry(mode).or_default().links.extend(checked_links(links)?);
+
+        if let Some(mode) = self.networks.keys().find(|name| *name == "host" || name.starts_with("container:")) {
+            return Err(Error::unsupported(format!("the network mode {mode:.80}; create a network, or publish ports with -p")));
         }
         if self.config.network_disabled == Some(true) {
-            self.networks = vec!["none".to_owned()];
-        }
-        self.networks.iter_mut().filter(|name| *name == "default").for_each(|name| *name = "bridge".to_owned());
-        for text in self.host.extra_hosts.iter().flatten() {
-            let parsed = text.split_once([':', '=']).and_then(|(name, address)| Some((name, address.parse::<IpAddr>().ok()?)));
-            let (name, address) =
-                parsed.ok_or_else(|| Error::unsupported(format!("the extra host {text:.80}: give an address")))?;
-            check_name("host", name)?;
-            self.hosts.push(format!("{address}\t{name}"));
+            self.networks = [("none".to_owned(), Endpoint::default())].into();
         }
         Ok(())
     }
+
+    fn parse_hosts(&mut self) -> Result<()> {
+        for text in self.host.extra_hosts.iter().flatten() {
+            self.hosts.push(host_line(text)?);
+            if text.ends_with("host-gateway") {
+                self.warnings
+                    .push(format!("{text} leads only to the ports that the container's node opens with --guest-open-host"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns a machine's size, and its CPU time in thousandths of a CPU if its vCPUs do not limit that.
+pub(crate) fn size(host: &HostConfig, default: Size) -> (Size, Option<u64>) {
+    let positive = |value: Option<i64>| u64::try_from(value?).ok().filter(|value| *value > 0);
+    let ram = |limit: u64| (limit + KERNEL_BYTES).next_multiple_of(MEMORY_STEP_BYTES).max(MEMORY_BYTES_MIN);
+    let memory_bytes = positive(host.memory).map_or(default.memory_bytes, ram);
+
+    let period = positive(host.cpu_period).unwrap_or(CPU_PERIOD_US.unsigned_abs());
+    let of_quota = positive(host.cpu_quota).map(|quota| quota.saturating_mul(1000).div_ceil(period));
+    let millis = positive(host.nano_cpus).map(|nanos| nanos.div_ceil(1_000_000)).or(of_quota);
+    let vcpus = millis.map_or(default.vcpus, |millis| millis.div_ceil(1000));
+    (Size { memory_bytes, vcpus }, millis.filter(|millis| millis % 1000 != 0))
+}
+
+/// Applies the body of `docker update`, and returns the new settings with the warnings.
+pub(crate) fn updated(old: &HostConfig, body: &Map<String, Value>) -> Result<(HostConfig, Vec<String>)> {
+    let mut host = json!(old);
+    let changed = body.iter().filter(|(key, value)| !is_empty(value) && host[*key] != **value);
+    let changed: Map<String, Value> = changed.map(|(key, value)| (key.clone(), value.clone())).collect();
+    if ["Memory", "NanoCpus", "CpuQuota", "CpuPeriod"].iter().any(|key| changed.contains_key(*key)) {
+        return Err(Error::unsupported("changing the memory or the CPUs of a container; create it again"));
+    }
+
+    let warnings = check_keys(&changed, "RestartPolicy")?;
+    for (key, value) in changed {
+        host[key] = value;
+    }
+    let host = typed(host)?;
+    check_restart_policy(&host)?;
+    Ok((host, warnings))
+}
+
+/// Checks the settings of a container for one network.
+pub(crate) fn endpoint(settings: EndpointSettings, warnings: &mut Vec<String>) -> Result<Endpoint> {
+    if is_set(&settings.ipam_config) || is_set(&settings.mac_address) {
+        return Err(Error::unsupported("fixed addresses of containers; use their names"));
+    }
+    if is_set(&settings.driver_opts) {
+        warnings.push(ignored("DriverOpts"));
+    }
+
+    let aliases = settings.aliases.unwrap_or_default();
+    aliases.iter().try_for_each(|alias| check_name("host", alias))?;
+    let links = checked_links(settings.links.unwrap_or_default())?;
+    Ok(Endpoint { aliases, links, options: settings.driver_opts.into_iter().flatten().collect() })
+}
+
+/// Returns the line in /etc/hosts for `NAME:ADDRESS`.
+pub(crate) fn host_line(text: &str) -> Result<String> {
+    let invalid = || Error::invalid(format!("invalid extra host {text:.80}: give a name, and an address or host-gateway"));
+    let (name, address) = text.split_once([':', '=']).ok_or_else(invalid)?;
+    check_name("host", name)?;
+
+    let address: IpAddr = match address {
+        "host-gateway" => HOST_GATEWAY.into(),
+        address => address.trim_matches(['[', ']']).parse().map_err(|_| invalid())?,
+    };
+    Ok(format!("{address}\t{name}"))
+}
+
+/// Returns links as `CONTAINER:ALIAS`.
+fn checked_links(links: Vec<String>) -> Result<Vec<String>> {
+    let check = |link: String| {
+        let (container, alias) = link.split_once(':').unwrap_or((&link, &link));
+        let container = container.trim_start_matches('/');
+        let alias = alias.rsplit('/').next().unwrap_or(alias);
+        check_name("container", container).and_then(|()| check_name("host", alias))?;
+        Ok(format!("{container}:{alias}"))
+    };
+    links.into_iter().map(check).collect()
+}
+
+fn check_restart_policy(host: &HostConfig) -> Result<()> {
+    let policy = host.restart_policy.clone().unwrap_or_default();
+    let restarts = !matches!(policy.name, None | Some(RestartPolicyNameEnum::EMPTY | RestartPolicyNameEnum::NO));
+    if restarts && host.auto_remove == Some(true) {
+        return Err(Error::invalid("can't create 'AutoRemove' container with restart policy"));
+    }
+
+    let count = policy.maximum_retry_count.unwrap_or(0);
+    if count < 0 || count > 0 && policy.name != Some(RestartPolicyNameEnum::ON_FAILURE) {
+        return Err(Error::invalid("invalid restart policy: a maximum retry count must be positive, and needs on-failure"));
+    }
+    Ok(())
+}
+
+/// Refuses the keys of `HostConfig` that are neither honoured nor harmless, and returns the warnings for the harmless ones.
+fn check_keys(host: &Map<String, Value>, honoured: &str) -> Result<Vec<String>> {
+    let check = |key: &str| {
+        if has(HARMLESS, key) {
+            Ok(ignored(key))
+        } else if has(NAMESPACES, key) && (host[key] == "host" || host[key] == "shareable") {
+            Ok(format!("the option {key} shares nothing beyond the container's own machine"))
+        } else {
+            Err(Error::unsupported(format!("the option HostConfig.{key:.80}")))
+        }
+    };
+    set_keys(host, honoured).map(check).collect()
 }
 
 /// Parses `PORT` or `PORT/tcp`.
@@ -208,10 +270,22 @@ pub(crate) fn tcp_port(text: &str) -> Option<u16> {
 pub(crate) fn signal(text: &str) -> Result<i32> {
     const NAMES: &str = "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT STOP TSTP TTIN TTOU \
         URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS";
-    let name = text.to_ascii_uppercase();
-    let is_meant = |(number, known): &(i32, &str)| *known == name.trim_start_matches("SIG") || number.to_string() == name;
-    let found = (1..).zip(NAMES.split(' ')).find(is_meant);
-    found.map(|(number, _)| number).ok_or_else(|| Error::invalid(format!("invalid signal: {text:.40}")))
+    let upper = text.to_ascii_uppercase();
+    let name = upper.strip_prefix("SIG").unwrap_or(&upper);
+
+    let real_time = |base: i32, sign: char, offset: &str| {
+        let offset = if offset.is_empty() { 0 } else { offset.parse::<i8>().ok().filter(|_| offset.starts_with(sign))? };
+        Some(base + i32::from(offset)).filter(|number| (SIGRTMIN..=SIGRTMAX).contains(number))
+    };
+    let number = if let Some(offset) = name.strip_prefix("RTMIN") {
+        real_time(SIGRTMIN, '+', offset)
+    } else if let Some(offset) = name.strip_prefix("RTMAX") {
+        real_time(SIGRTMAX, '-', offset)
+    } else {
+        let named = (1..).zip(NAMES.split(' ')).find(|(_, known)| *known == name);
+        named.map(|(number, _)| number).or_else(|| text.parse().ok().filter(|number| (1..=SIGRTMAX).contains(number)))
+    };
+    number.ok_or_else(|| Error::invalid(format!("invalid signal: {text:.40}")))
 }
 
 fn typed<T: DeserializeOwned>(value: Value) -> Result<T> {
@@ -230,7 +304,6 @@ fn ignored(option: &str) -> String {
 fn set_keys<'a>(object: &'a Map<String, Value>, list: &'a str) -> impl Iterator<Item = &'a str> {
     let is_default = |key: &str, value: &Value| match key {
         "MemorySwappiness" | "MemorySwap" | "PidsLimit" if *value == -1 => true,
-        "RestartPolicy" if value["Name"] == "no" => true,
         "IpcMode" if *value == "private" => true,
         _ => is_empty(value),
     };
@@ -256,16 +329,20 @@ mod tests {
         assert!(parse(defaults).unwrap().warnings.is_empty());
         assert_eq!(parse(json!({"PidsLimit": 5})).unwrap().warnings, ["farfork ignores the option PidsLimit"]);
         for refused in [
-            json!({"ReadonlyRootfs": true}),
+            json!({"PidMode": "container:a"}),
             json!({"FutureOption": 1}),
-            json!({"RestartPolicy": {"Name": "always"}}),
+            json!({"RestartPolicy": {"Name": "always"}, "AutoRemove": true}),
+            json!({"RestartPolicy": {"Name": "always", "MaximumRetryCount": 1}}),
+            json!({"Sysctls": {"/etc/passwd": ""}}),
+            json!({"Links": ["a:b"]}),
+            json!({"Links": ["a:b\nc"], "NetworkMode": "custom"}),
+            json!({"LogConfig": {"Type": "unknown"}}),
             json!({"NetworkMode": "host"}),
             json!({"PortBindings": {"53/udp": [{}]}}),
-            json!({"ExtraHosts": ["a:host-gateway"]}),
+            json!({"ExtraHosts": ["a:gateway"]}),
             json!({"ExtraHosts": ["a\nb:192.0.2.1"]}),
             json!({"Binds": ["other/volume:/a"]}),
             json!({"Binds": ["a:/b", "c:/b/"]}),
-            json!({"Binds": ["/a:/b", "c:/b/c"]}),
             json!({"Memory": "much"}),
         ] {
             assert!(parse(refused.clone()).is_err_and(|error| error.status == 400), "{refused}");
@@ -275,10 +352,16 @@ mod tests {
     #[test]
     fn limits_become_a_size() {
         let default = Size { memory_bytes: 1 << 30, vcpus: 1 };
-        let size = |host| parse(host).unwrap().size(default);
+        let size = |host| size(&parse(host).unwrap().host, default);
         assert_eq!(size(json!({})), (default, None));
         assert_eq!(size(json!({"Memory": 511 << 20, "CpuQuota": 200_000})), (Size { memory_bytes: 576 << 20, vcpus: 2 }, None));
         assert_eq!(size(json!({"NanoCpus": 1_500_000_000})), (Size { vcpus: 2, ..default }, Some(1500)));
-        assert_eq!(["kill", "SIGTERM", "2", "SYS"].map(|name| signal(name).unwrap()), [9, 15, 2, 31]);
+    }
+
+    #[test]
+    fn signals_have_names_and_numbers() {
+        let names = ["kill", "SIGTERM", "2", "SYS", "RTMIN", "SIGRTMIN+3", "rtmax-1", "64"];
+        assert_eq!(names.map(|name| signal(name).unwrap()), [9, 15, 2, 31, 34, 37, 63, 64]);
+        assert!(["", "0", "65", "-1", "RTMIN-1", "RTMIN3", "RTMIN+31", "RTMAX+1"].iter().all(|name| signal(name).is_err()));
     }
 }

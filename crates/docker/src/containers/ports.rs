@@ -7,13 +7,33 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::container_record::Port;
-use crate::engine::Engine;
+use crate::container_record::{Container, Port};
+use crate::engine::{Engine, Local};
 use crate::error::{Error, Result};
 use crate::guest;
 
 /// Delay after `accept` has failed, which it does for lack of file descriptors.
 const ACCEPT_DELAY: Duration = Duration::from_millis(50);
+
+/// Serves the ports of a running container that this socket has not started, unless another socket on this host has them.
+pub(super) async fn take_over(engine: &Arc<Engine>, container: &Container, local: &Local) -> Result<()> {
+    if !local.listeners.lock().is_empty() || local.seen.borrow().stopped >= container.run.number {
+        return Ok(());
+    }
+
+    // A run has no ports yet if a rollback has started it.
+    let wanted = if container.run.ports.is_empty() { &container.ports } else { &container.run.ports };
+    let Ok((ports, listeners)) = publish(engine, &container.machine, wanted).await else { return Ok(()) };
+    if ports != container.run.ports {
+        let record = |record: &mut Container| {
+            record.run.ports.clone_from(&ports);
+            record.is_running()
+        };
+        engine.records.update(&container.id, record).await?;
+    }
+    *local.listeners.lock() = listeners;
+    Ok(())
+}
 
 /// Serves ports until the tasks are dropped. Returns the ports with the numbers that they have got.
 pub(super) async fn publish(engine: &Arc<Engine>, machine: &str, ports: &[Port]) -> Result<(Vec<Port>, JoinSet<()>)> {

@@ -2,34 +2,61 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use agent::client::GuestError;
+use agent::protocol::FromAgent;
 use agent::protocol::workload::{Output, Report, TAG, WorkloadRequest};
-use agent::protocol::{FromAgent, ToAgent};
 use agent::sandbox::{ProgramAction, ProgramSelector};
 use hyper::StatusCode;
+use tokio::sync::mpsc;
 
-use super::machine;
-use super::monitor::adopt;
+use super::detach_keys::DetachKeys;
+use super::{follower, machine};
 use crate::container_record::{Container, Status, find};
-use crate::engine::Engine;
+use crate::engine::{Engine, Local};
 use crate::error::{Error, Result};
 use crate::guest::{self, Guest};
 use crate::http::{self, Call, Response, Sink};
 use crate::times;
 
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
+/// Time without output after the end of a run, after which the guest is taken to have been rolled back to an earlier run.
+const END_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum size of the lines that are held for `tail`. An honest guest keeps less.
 const TAIL_BYTES_MAX: usize = 128 << 20;
+
+/// The run at whose end a [`Reader`] ends, by its numbers in the record and in the guest. By default it ends at the log's end.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Until {
+    number: u64,
+    in_guest: u64,
+}
+
+impl Until {
+    fn latest(container: &Container) -> Self {
+        Self { number: container.run.number, in_guest: container.run.in_guest() }
+    }
+
+    /// Returns the current run, or else the next one.
+    fn upcoming(container: &Container) -> Self {
+        let Self { number, in_guest } = Self::latest(container);
+        match container.status {
+            Status::Created | Status::Exited => Self { number: number + 1, in_guest: number + 1 },
+            _ if container.run.is_restarting => Self { number: number + 1, in_guest: in_guest + 1 },
+            _ => Self { number, in_guest },
+        }
+    }
+}
 
 /// Reads a container's log. After a lost connection, such as in a move, it continues where it was.
 struct Reader {
     engine: Arc<Engine>,
-    container: Container,
+    local: Arc<Local>,
+    id: String,
     guest: Guest,
     next: u64,
-    until_run: u64,
+    until: Until,
     is_lossless: bool,
 }
 
@@ -38,34 +65,49 @@ impl Reader {
         engine: &Arc<Engine>,
         container: &Container,
         from: Option<u64>,
-        until_run: u64,
+        until: Until,
         is_lossless: bool,
     ) -> Result<Self> {
         let mut guest = machine::connect(engine, container).await?;
-        match guest::ask(&mut guest, ToAgent::Workload(WorkloadRequest::Read { from, until_run, is_lossless })).await? {
-            FromAgent::Workload(Report::Position(next)) => {
-                Ok(Self { engine: Arc::clone(engine), container: container.clone(), guest, next, until_run, is_lossless })
-            }
-            _ => Err(guest::unexpected()),
-        }
+        let request = WorkloadRequest::Read { from, until_run: until.in_guest, is_lossless };
+        let FromAgent::Workload(Report::Position(next)) = guest::ask_workload(&mut guest, request).await? else {
+            return Err(guest::unexpected());
+        };
+
+        let local = engine.local(&container.id);
+        Ok(Self { engine: Arc::clone(engine), local, id: container.id.clone(), guest, next, until, is_lossless })
     }
 
-    async fn reopen(&mut self, until_run: u64) -> Result<Self> {
-        Self::open(&self.engine, &self.container, Some(self.next), until_run, self.is_lossless).await
+    async fn reopen(&mut self, until: Until) -> Result<Self> {
+        // After a rollback, the guest may never reach the end of a run that the container has left behind.
+        let container = follower::find_current(&self.engine, &self.id).await?;
+        let has_ended = self.local.seen.borrow().ended >= until.number;
+        let until = if has_ended { Until::default() } else { until };
+        Self::open(&self.engine, &container, Some(self.next), until, self.is_lossless).await
     }
 
     async fn next(&mut self) -> Option<Output> {
         loop {
-            match self.guest.receiver.receive().await {
+            let overdue = async {
+                self.local.wait_for(|seen| seen.ended >= self.until.number).await;
+                tokio::time::sleep(END_TIMEOUT).await;
+            };
+            let response = tokio::select! {
+                biased;
+                response = self.guest.receiver.receive() => response,
+                () = overdue, if self.until != Until::default() => Err(GuestError::Gone),
+            };
+
+            match response {
                 Ok(FromAgent::Workload(Report::Output(output))) => {
                     self.next = self.next.saturating_add(1);
                     return Some(output);
                 }
                 Ok(FromAgent::Workload(Report::Position(next))) => self.next = next,
                 Ok(_) => return None,
-                Err(_) => match self.reopen(self.until_run).await {
+                Err(_) => match self.reopen(self.until).await {
                     Ok(reader) => *self = reader,
-                    Err(error) if error.is_gone() => return None,
+                    Err(error) if error.is_gone() || error.status == StatusCode::NOT_FOUND => return None,
                     Err(_) => tokio::time::sleep(RECONNECT_DELAY).await,
                 },
             }
@@ -110,33 +152,38 @@ impl Format {
 }
 
 pub(crate) async fn attach(engine: &Arc<Engine>, given: &str, mut call: Call) -> Result<Response> {
-    let container = find(engine, given).await?.value;
+    let container = follower::find_current(engine, given).await?.value;
     if container.status == Status::Paused {
         return Err(Error::conflict(format!("container {given} is paused, unpause the container before attach")));
     }
-    let (local, format) = (adopt(engine, &container), Format::of(&container, &call)?);
-    let (user, failed_starts) = (local.users.subscribe(), local.seen.borrow().failed_starts);
-    let run = container.run.number + u64::from(!container.is_running());
-    let until_run = if call.flag("stream") { run } else { 0 };
-    let mut reader = Reader::open(engine, &container, call.flag("logs").then_some(0), until_run, true).await?;
+    let format = Format::of(&container, &call)?;
+    let keys = DetachKeys::parse(call.value("detachKeys"))?;
+
+    let local = engine.local(&container.id);
+    let user = local.users.subscribe();
+    let failed_starts = local.seen.borrow().failed_starts;
+    let run = Until::upcoming(&container);
+    let until = if call.flag("stream") { run } else { Until::default() };
+    let mut reader = Reader::open(engine, &container, call.flag("logs").then_some(0), until, true).await?;
+
     let has_input = call.flag("stdin") && container.config.open_stdin == Some(true);
+    let was_restarting = container.run.is_restarting;
     let (response, sink, input) = call.streams(format.is_terminal);
     let engine = Arc::clone(engine);
     tokio::spawn(async move {
         let feeding = async {
             if has_input {
-                // Another socket may start the container, which this one then monitors.
-                let mut seen = local.seen.subscribe();
-                while local.monitored.load(Ordering::Relaxed) < run {
-                    drop(tokio::time::timeout(RECONNECT_DELAY, seen.changed()).await);
-                }
+                local.wait_for(|seen| seen.started >= run.number).await;
                 let closes = container.config.stdin_once == Some(true) && !format.is_terminal;
-                if let Ok(guest) = machine::connect(&engine, &container).await {
-                    guest::feed(guest, ProgramSelector::Tag(TAG.to_owned()), input, closes).await.unwrap_or_default();
+                let keys = Some(keys).filter(|_| format.is_terminal);
+                if forward_input(&engine, &container, ProgramSelector::Tag(TAG.to_owned()), input, keys, closes).await {
+                    return;
                 }
             }
             std::future::pending::<()>().await;
         };
+        let never_started =
+            local.wait_for(|seen| seen.failed_starts > failed_starts || was_restarting && seen.stopped == container.run.number);
         let printing = async {
             while let Some(output) = reader.next().await {
                 if format.wants[usize::from(output.is_stderr)] {
@@ -147,7 +194,7 @@ pub(crate) async fn attach(engine: &Arc<Engine>, given: &str, mut call: Call) ->
         };
         tokio::select! {
             _ = sink.while_open(printing) => {}
-            _ = local.wait_for(|seen| seen.failed_starts > failed_starts) => {}
+            _ = never_started => {}
             () = feeding => {}
         }
         drop(user);
@@ -155,20 +202,52 @@ pub(crate) async fn attach(engine: &Arc<Engine>, given: &str, mut call: Call) ->
     Ok(response)
 }
 
+/// Forwards a client's input to a program, and then closes the program's input if `closes`. Returns whether the client has
+/// detached with its keys.
+pub(super) async fn forward_input(
+    engine: &Engine,
+    container: &Container,
+    which: ProgramSelector,
+    mut input: mpsc::Receiver<Vec<u8>>,
+    mut keys: Option<DetachKeys>,
+    closes: bool,
+) -> bool {
+    // A program that cannot be reached has ended, which its output shows.
+    let Ok(mut guest) = machine::connect(engine, container).await else { return false };
+    while let Some(typed) = input.recv().await {
+        let (bytes, has_detached) = match &mut keys {
+            Some(keys) => keys.filter(&typed),
+            None => (typed, false),
+        };
+        if guest::feed(&mut guest, &which, Some(bytes)).await.is_err() || has_detached {
+            return has_detached;
+        }
+    }
+
+    if closes {
+        let _ = guest::feed(&mut guest, &which, None).await;
+    }
+    false
+}
+
 pub(crate) async fn logs(engine: &Arc<Engine>, given: &str, mut call: Call) -> Result<Response> {
-    let container = find(engine, given).await?;
+    let container = follower::find_current(engine, given).await?;
+    if container.host.log_config.as_ref().is_some_and(|log| log.typ.as_deref() == Some("none")) {
+        return Err(Error::new(StatusCode::NOT_IMPLEMENTED, "configured logging driver does not support reading"));
+    }
     let format = Format::of(&container, &call)?;
     if format.wants == [false; 2] {
         return Err(Error::invalid("Bad parameters: you must choose at least one stream"));
     }
     let tail = call.value("tail").and_then(|lines| lines.parse().ok());
-    let until_run = if call.flag("follow") { container.run.number } else { 0 };
+    let until = if call.flag("follow") { Until::latest(&container) } else { Until::default() };
     let user = engine.local(&container.id).users.subscribe();
-    let reader = Reader::open(engine, &container, Some(0), if tail.is_some() { 0 } else { until_run }, false).await?;
+    let reader =
+        Reader::open(engine, &container, Some(0), if tail.is_some() { Until::default() } else { until }, false).await?;
     let (response, sink, _) = call.streams(format.is_terminal);
     tokio::spawn(async move {
         let left = Duration::from_nanos(format.times.end().saturating_sub(times::now()));
-        let printing = print_log(reader, format, tail, until_run, &sink);
+        let printing = print_log(reader, format, tail, until, &sink);
         // Following ends at `until`, unless that has passed: the log is then read to its end.
         sink.while_open(tokio::time::timeout(if left.is_zero() { Duration::MAX } else { left }, printing)).await;
         drop(user);
@@ -176,7 +255,7 @@ pub(crate) async fn logs(engine: &Arc<Engine>, given: &str, mut call: Call) -> R
     Ok(response)
 }
 
-async fn print_log(mut reader: Reader, mut format: Format, tail: Option<usize>, until_run: u64, sink: &Sink) -> Result<()> {
+async fn print_log(mut reader: Reader, mut format: Format, tail: Option<usize>, until: Until, sink: &Sink) -> Result<()> {
     if let Some(count) = tail {
         let (mut lines, mut bytes) = (VecDeque::<(bool, Vec<u8>)>::new(), 0);
         while let Some(output) = reader.next().await {
@@ -194,10 +273,10 @@ async fn print_log(mut reader: Reader, mut format: Format, tail: Option<usize>, 
         for (is_stderr, line) in lines {
             sink.output(format.is_terminal, is_stderr, &line).await?;
         }
-        if until_run == 0 {
+        if until == Until::default() {
             return Ok(());
         }
-        reader = reader.reopen(until_run).await?;
+        reader = reader.reopen(until).await?;
     }
     while let Some(output) = reader.next().await.filter(|output| output.unix_ns <= *format.times.end()) {
         // Some clients take each frame for a line.

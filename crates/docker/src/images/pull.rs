@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::ErrorCode;
-use api::wire::{BuildSource, BuildStart, ClusterBuildRequest, RegistryCredentials};
+use api::wire::{BuildSource, ClusterBuildRequest, RegistryCredentials};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bollard_stubs::models::AuthConfig;
@@ -13,8 +13,12 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::record::{Image, check_platform, config_of, lookup, name_in, reference};
-use crate::engine::{Engine, Size};
+use super::builder;
+use super::log::failure;
+use super::record::{
+    Image, check_platform, config_of, has_version, id_of_build, lookup, name_in, new_pulled_name, reference, repository_of,
+};
+use crate::engine::Engine;
 use crate::error::{Error, Result};
 use crate::http::{self, Call, Response};
 
@@ -49,89 +53,109 @@ pub(super) fn decode_header<T: DeserializeOwned>(call: &Call, name: &str) -> Res
     bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()).ok_or_else(|| Error::invalid(format!("invalid header {name}")))
 }
 
-/// Returns the request for a template of the given size, in which nothing runs.
-pub(super) fn request(from: BuildSource, size: Size) -> ClusterBuildRequest {
-    let start = BuildStart { no_command: !matches!(from, BuildSource::Template(_)), ..BuildStart::default() };
-    ClusterBuildRequest {
-        memory_bytes: Some(size.memory_bytes),
-        vcpus: Some(size.vcpus),
-        start,
-        ..ClusterBuildRequest::of(from)
-    }
-}
-
-/// Returns the last line of a streamed response that has failed.
-pub(super) fn failure(error: &Error) -> Value {
-    json!({"error": error.message, "errorDetail": {"message": error.message}})
-}
-
 pub(crate) async fn pull(engine: &Arc<Engine>, call: &Call) -> Result<Response> {
     check_platform(call)?;
-    let name = name_in(call, "fromImage")?.ok_or_else(|| Error::unsupported("`docker import`; build FROM scratch with ADD"))?;
-    let login = decode_header::<Login>(call, "x-registry-auth")?.and_then(Login::credentials);
-    let credentials = login.map(|login| Ok::<_, Error>((reference(&name)?.registry().to_owned(), login))).transpose()?;
-    let first = json!({"status": format!("Pulling {name}")});
+    let name = name_in(call, "fromImage")?.ok_or_else(|| Error::invalid("either fromImage or fromSrc is required"))?;
+    let mut credentials = BTreeMap::new();
+    if let Some(login) = decode_header::<Login>(call, "x-registry-auth")?.and_then(Login::credentials) {
+        credentials.insert(reference(&name)?.registry().to_owned(), login);
+    }
+
+    let mut first = vec![status(&format!("Pulling {name}"))];
+    if call.value("tag").is_none() && !call.value("fromImage").is_some_and(has_version) {
+        first.push(status("Warning: farfork pulls only the tag latest, and not all tags of a repository"));
+    }
+
     let engine = Arc::clone(engine);
-    let mut pulling = Box::pin(async move {
-        let (old, size) = (lookup(&engine, &name).await?, engine.settings.size);
-        let image = fetch(&engine, &name, size, credentials.into_iter().collect(), true).await?;
-        image.save(&engine, std::slice::from_ref(&name)).await?;
-        image.report(&engine, "pull", &name);
-        let status =
-            if old.is_some_and(|(old, _)| old.id == image.id) { "Image is up to date" } else { "Downloaded newer image" };
-        Ok::<_, Error>(json!({"status": format!("Status: {status} for {name}")}))
-    });
+    let mut pulling = Box::pin(async move { fetch(&engine, name, credentials).await });
     let mut last = tokio::time::timeout(STATUS_TIMEOUT, &mut pulling).await.ok().transpose()?;
+
     let (response, sink) = http::streamed(http::JSON);
     tokio::spawn(async move {
-        sink.line(&first).await?;
+        for line in first {
+            sink.line(&line).await?;
+        }
         while last.is_none() {
             // A line now and then keeps a client's read from timing out, and shows that it has left.
-            sink.line(&json!({"status": "The cluster is downloading and booting the image"})).await?;
-            last = tokio::time::timeout(PROGRESS_INTERVAL, &mut pulling)
-                .await
-                .ok()
-                .map(|end| end.unwrap_or_else(|error| failure(&error)));
+            sink.line(&status("The cluster is downloading and booting the image")).await?;
+            let end = tokio::time::timeout(PROGRESS_INTERVAL, &mut pulling).await.ok();
+            last = end.map(|end| end.unwrap_or_else(|error| vec![failure(&error)]));
         }
-        sink.line(&last.unwrap_or_default()).await
+        for line in last.unwrap_or_default() {
+            sink.line(&line).await?;
+        }
+        Ok::<(), Error>(())
     });
     Ok(response)
 }
 
-async fn fetch(
-    engine: &Engine,
-    name: &str,
-    size: Size,
-    credentials: BTreeMap<String, RegistryCredentials>,
-    pull: bool,
-) -> Result<Image> {
-    let request = ClusterBuildRequest { credentials, pull, ..request(BuildSource::Image(format!("docker://{name}")), size) };
-    let built = engine.client.build(&request, None, drop).await.map_err(Error::from).map_err(|error| {
-        let is_missing = error.is(ErrorCode::Registry) && error.message.contains("not found");
-        if is_missing { Error::not_found(format!("manifest for {name} not found: {error}")) } else { error }
-    })?;
-    let image = Image::new(engine, built.template.clone(), &built.digest, size, config_of(&built)?).await;
-    Ok(Image { pulled_as: Some(name.to_owned()), ..image })
-}
+/// Pulls and records an image, and returns the last lines of the response.
+async fn fetch(engine: &Engine, name: String, credentials: BTreeMap<String, RegistryCredentials>) -> Result<Vec<Value>> {
+    let old = lookup(engine, &name).await?;
+    let request =
+        builder::request(BuildSource::Image(format!("docker://{name}")), Some(new_pulled_name()), engine.settings.size);
+    let request = ClusterBuildRequest { credentials, pull: true, ..request };
+    let built = builder::run(engine, request, None, drop).await.map_err(|error| in_dockers_words(&name, error))?;
 
-/// Pulls an image again whose template has left the build cache. It keeps its ID.
-pub(crate) async fn again(engine: &Engine, image: Image) -> Result<Image> {
-    let lost = |why: &str| Error::not_found(format!("No such image: the template of {:.12} has been removed{why}", image.id));
-    let name = image.pulled_as.as_deref().ok_or_else(|| lost(""))?;
-    let new = fetch(engine, name, image.size, BTreeMap::new(), false).await.map_err(|error| lost(&format!(": {error}")))?;
-    let new = Image { id: image.id, ..new };
-    let replace = |record: &mut Image| {
-        record.clone_from(&new);
-        true
+    let config = config_of(&built)?;
+    let description = built.description.clone().unwrap_or_default();
+    let mut lines = Vec::new();
+    let image = if let Some((id, digest)) = description["id"].as_str().zip(description["digest"].as_str()) {
+        lines.push(status(&format!("Digest: {digest}")));
+        let image = Image::of_build(engine, id.to_owned(), &built, config).await.with_provenance(&description);
+        Image { sources: vec![format!("{}@{digest}", repository_of(&name))], ..image }
+    } else {
+        // The node is of an earlier release.
+        let image = Image::of_build(engine, id_of_build(&built, &config), &built, config).await;
+        Image { pulled_as: Some(name.clone()), ..image }
     };
-    engine.records.update(&new.id, replace).await?;
-    Ok(new)
+
+    image.register(engine, std::slice::from_ref(&name)).await?;
+    image.report(engine, "pull", &name);
+    let outcome = if old.is_some_and(|(old, _)| old.id == image.id) { "Image is up to date" } else { "Downloaded newer image" };
+    lines.push(status(&format!("Status: {outcome} for {name}")));
+    Ok(lines)
 }
 
-/// Returns the template of an image at a size. The cluster boots each size once.
-pub(crate) async fn with_size(engine: &Engine, image: &Image, size: Size) -> Result<String> {
-    if size == image.size {
-        return Ok(image.template.clone());
+/// Gives the error for a missing image the status and the words that clients look for. All errors of a registry have one code.
+fn in_dockers_words(name: &str, error: Error) -> Error {
+    let says = |text: &str| error.is(ErrorCode::Registry) && error.message.contains(text);
+    if says("not found") {
+        return Error::not_found(format!("manifest for {name} not found: {error}"));
     }
-    Ok(engine.client.build(&request(BuildSource::Template(image.template.clone()), size), None, drop).await?.template)
+
+    // Registries do not tell a missing repository from a private one.
+    if says("requires authentication or does not exist") || says("denied access to") {
+        let repository = repository_of(name);
+        return Error::not_found(format!(
+            "pull access denied for {repository}, repository does not exist or may require 'docker login': {error}"
+        ));
+    }
+    error
+}
+
+fn status(text: &str) -> Value {
+    json!({"status": text})
+}
+
+#[cfg(test)]
+mod tests {
+    use rootfs::RegistryError;
+
+    use super::*;
+
+    #[test]
+    fn missing_and_private_images_are_not_found() {
+        let [host, image, login] = ["example.test", "docker://example.test/a:1", "docker login"];
+        let denied = "repository does not exist";
+        for (cause, status, text) in [
+            (RegistryError::Unknown { host: host.into(), image: image.into() }, 404, "manifest for a:1 not found"),
+            (RegistryError::Anonymous { host: host.into(), image: image.into(), login: login.into() }, 404, denied),
+            (RegistryError::DeniedGiven { host: host.into(), image: image.into(), login: login.into() }, 404, denied),
+            (RegistryError::Status { host: host.into(), status: 502 }, 500, "502"),
+        ] {
+            let error = in_dockers_words("a:1", Error { code: Some(ErrorCode::Registry), ..Error::failed(cause.to_string()) });
+            assert!(error.status.as_u16() == status && error.message.contains(text), "{error}");
+        }
+    }
 }

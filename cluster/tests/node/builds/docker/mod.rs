@@ -1,17 +1,20 @@
 //! `farfork docker` with published clients, which `make setup-sdks` installs. Their scripts are in `tests/docker`.
 
+mod machines;
+mod projects;
+
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 
 use serde_json::json;
 
 use super::Images;
 use super::cluster::cluster;
 use crate::cluster::stage::Cluster;
-use crate::support::{CliOutput, PROGRAM, eventually, http, is_root, read_answer};
+use crate::support::{CliOutput, Node, PROGRAM, eventually, http, is_root, read_answer};
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/docker");
 
@@ -26,20 +29,39 @@ fn installed(name: &str) -> PathBuf {
     std::env::var_os("XDG_CACHE_HOME").map_or_else(home, PathBuf::from).join("farfork").join(name).join("bin")
 }
 
+/// Returns the `PATH` for Docker's clients and this build of farfork, or `None` if the clients are not installed.
+fn path_of_clients() -> Option<String> {
+    let (programs, python) = (installed("docker-cli"), installed("docker-python"));
+    if !programs.exists() || !python.exists() {
+        println!("SKIPPED: Docker's clients, which `make setup-sdks` installs with micromamba and pip");
+        return None;
+    }
+    let own = Path::new(PROGRAM).parent().unwrap();
+    Some(format!("{}:{}:{}:{}", programs.display(), python.display(), own.display(), std::env::var("PATH").unwrap()))
+}
+
+/// Runs a script with a socket of its own to a node, and returns its output.
+pub(crate) fn docker_sh(node: &Node, script: &str) -> Option<String> {
+    let mut command = node.command(&["docker", "--ram", "128MiB", "--", "sh", "-ec", script]);
+    let said = CliOutput::of(command.env("PATH", path_of_clients()?).env("HOME", node.path()).output().unwrap());
+    assert_eq!(said.code, Some(0), "{script}\n{}\n{}", said.out, said.err);
+    Some(said.out)
+}
+
 impl Stage {
     /// Starts three nodes that have a BusyBox image named `box`. Returns `None` if the clients are not installed.
     fn start() -> Option<Self> {
-        Self::with(&[])
+        Self::with(&["--guest-router"])
     }
 
     fn with(node_flags: &[&str]) -> Option<Self> {
-        let (programs, python) = (installed("docker-cli"), installed("docker-python"));
-        if !programs.exists() || !python.exists() {
-            println!("SKIPPED: Docker's clients, which `make setup-sdks` installs with micromamba and pip");
-            return None;
-        }
-        let (images, cluster) = cluster(3, node_flags);
-        let path = format!("{}:{}:{}", programs.display(), python.display(), std::env::var("PATH").unwrap());
+        Self::of(3, node_flags)
+    }
+
+    fn of(nodes: usize, node_flags: &[&str]) -> Option<Self> {
+        let path = path_of_clients()?;
+        let programs = installed("docker-cli");
+        let (images, cluster) = cluster(nodes, node_flags);
         let plugins = images.work.path().join(".docker/cli-plugins");
         std::fs::create_dir_all(&plugins).unwrap();
         std::os::unix::fs::symlink(programs.join("docker-compose"), plugins.join("docker-compose")).unwrap();
@@ -64,6 +86,29 @@ impl Stage {
         said.out
     }
 
+    fn socket(&self) -> PathBuf {
+        self.images.work.path().join("docker.sock")
+    }
+
+    /// Serves at [`Self::socket`] until the process is killed.
+    fn listen(&self, node: usize) -> Child {
+        let mut child = self.command(node, &["--listen", "docker.sock"]).stdout(Stdio::piped()).spawn().unwrap();
+        let first = BufReader::new(child.stdout.as_mut().unwrap()).lines().next().unwrap().unwrap();
+        assert!(first.starts_with("export DOCKER_HOST=") && first.contains(self.socket().to_str().unwrap()), "{first}");
+        child
+    }
+
+    /// Runs a file of commands, and compares their output with that of Docker's own engine.
+    #[track_caller]
+    fn assert_transcript(&self, suffix: &str) {
+        let actual = self.sh(1, &format!("{SCRIPTS}/transcript.sh commands{suffix}.txt"));
+        let expected = std::fs::read_to_string(format!("{SCRIPTS}/expected{suffix}.txt")).unwrap();
+        let differences: Vec<_> =
+            actual.split("\n$ ").zip(expected.split("\n$ ")).filter(|(actual, expected)| actual != expected).collect();
+        assert!(actual == expected, "{differences:#?}");
+        assert_eq!(self.machines(), [0, 0]);
+    }
+
     /// Runs a script with a harness on its `PATH`, and a Debian image in `$IMAGE`.
     fn harness(name: &str, script: &str) -> Option<String> {
         if !installed(name).exists() {
@@ -86,19 +131,21 @@ impl Stage {
 #[test]
 fn real_docker_commands_print_what_dockers_own_engine_prints() {
     let Some(stage) = Stage::start() else { return };
-    let (actual, expected) = (stage.sh(1, &format!("{SCRIPTS}/transcript.sh")), include_str!("../../docker/expected.txt"));
-    let differences: Vec<_> =
-        actual.split("\n$ ").zip(expected.split("\n$ ")).filter(|(actual, expected)| actual != expected).collect();
-    assert!(actual == expected, "{differences:#?}");
-    assert_eq!(stage.machines(), [0, 0]);
+    stage.assert_transcript("");
+    stage.assert_transcript("-programs");
 }
 
 #[test]
-fn real_compose_the_python_sdk_and_mini_swe_agent_work_unchanged() {
+fn real_volumes_and_images_behave_as_in_dockers_own_engine() {
     let Some(stage) = Stage::start() else { return };
-    stage.sh(1, &format!("{SCRIPTS}/compose.sh"));
-    stage.sh(2, &format!("python {SCRIPTS}/clients.py"));
-    assert_eq!(stage.machines(), [0, 0]);
+    stage.assert_transcript("-volumes");
+    stage.assert_transcript("-images");
+}
+
+#[test]
+fn real_networks_behave_as_in_dockers_own_engine() {
+    let Some(stage) = Stage::start() else { return };
+    stage.assert_transcript("-networks");
 }
 
 #[test]
@@ -116,14 +163,8 @@ fn real_containers_that_may_need_avx_get_a_hint() {
 #[test]
 fn real_containers_outlive_their_socket_and_end_with_their_node() {
     let Some(mut stage) = Stage::start() else { return };
-    let socket = stage.images.work.path().join("docker.sock");
-    let listen = || {
-        let mut child = stage.command(0, &["--listen", "docker.sock"]).stdout(Stdio::piped()).spawn().unwrap();
-        let first = BufReader::new(child.stdout.as_mut().unwrap()).lines().next().unwrap().unwrap();
-        assert!(first.starts_with("export DOCKER_HOST=") && first.contains(socket.to_str().unwrap()), "{first}");
-        child
-    };
-    let mut server = listen();
+    let socket = stage.socket();
+    let mut server = stage.listen(0);
     assert_eq!(socket.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     let create = |body: &[u8]| http(&socket, "POST", "/v1.47/containers/create?name=a", body);
     let bind = create(br#"{"Image": "box", "HostConfig": {"Binds": ["/usr:/a"]}}"#);
@@ -146,7 +187,7 @@ fn real_containers_outlive_their_socket_and_end_with_their_node() {
     assert_eq!(stage.sh(2, "docker wait a; docker logs a"), "6\nbefore\nafter\n");
     assert_eq!(stage.sh(1, "docker start -a a || echo $?"), "before\nafter\n6\n");
     assert_eq!(stage.machines(), [0, 1]);
-    let mut server = listen();
+    let mut server = stage.listen(0);
     assert_eq!(http(&socket, "GET", "/containers/a/json", b"").json()["State"]["ExitCode"], 6);
     server.kill().and_then(|()| server.wait()).unwrap();
     assert_eq!(stage.sh(2, "docker logs a | wc -l; docker rm a"), "4\na\n");
@@ -197,7 +238,7 @@ fn real_tenants_have_their_own_containers_over_https() {
 fn real_many_containers_run_at_once() {
     let Some(stage) = Stage::start() else { return };
     let count = 200;
-    let start = format!("seq {count} | xargs -P 20 -I @ docker run -d --rm --name c@ box sleep 9999 >/dev/null");
+    let start = format!("seq {count} | xargs -P 20 -I @ docker run -d --rm --init --name c@ box sleep 9999 >/dev/null");
     let names = format!("seq {count} | xargs -P 20 -I @ docker exec c@ hostname | sort -u | wc -l");
     assert_eq!(stage.sh(1, &format!("{start}; {names}; docker stop $(docker ps -q) | wc -l")), format!("{count}\n{count}\n"));
     assert_eq!((stage.machines(), stage.sh(0, "docker ps -aq")), ([0, 0], String::new()));
@@ -214,22 +255,24 @@ fn real_swe_bench_resolves_only_the_right_patch_and_swe_rex_keeps_a_session() {
 }
 
 #[test]
-fn real_harbor_gets_its_reward_from_a_container() {
+fn real_harbor_gets_its_reward_from_one_service_and_from_two() {
     let run = "HARBOR_TELEMETRY=off harbor run --path task --agent oracle --env docker --job-name job >&2";
     let show = "cat jobs/job/*/verifier/reward.txt || cat jobs/job/*/exception.txt";
-    assert_eq!(
-        Stage::harness("harbor", &format!("{}; {run}; {show}", task_of("harbor"))).filter(|reward| reward != "1\n"),
-        None
-    );
+    for task in ["harbor", "harbor-services"] {
+        let Some(reward) = Stage::harness("harbor", &format!("{}; {run}; {show}", task_of(task))) else { return };
+        assert_eq!(reward, "1\n", "{task}");
+    }
 }
 
 #[test]
-fn real_inspect_solves_its_samples_in_containers() {
+fn real_inspect_solves_its_samples_with_one_service_and_with_two() {
     let run = "sed -i s/e2b/docker/ task/task.py; inspect eval task/task.py --model none --log-format=json >&2; cat logs/*";
-    let Some(log) = Stage::harness("inspect", &format!("{}; {run}", task_of("inspect"))) else { return };
-    let log: serde_json::Value = serde_json::from_str(&log).unwrap();
-    assert_eq!(log["status"], "success", "{}", log["error"]);
-    let scores: Vec<_> =
-        log["samples"].as_array().unwrap().iter().map(|sample| &sample["scores"]["includes"]["value"]).collect();
-    assert_eq!(scores, ["C"; 3]);
+    for (task, samples) in [("inspect", 3), ("inspect-services", 2)] {
+        let Some(log) = Stage::harness("inspect", &format!("{}; {run}", task_of(task))) else { return };
+        let log: serde_json::Value = serde_json::from_str(&log).unwrap();
+        assert_eq!(log["status"], "success", "{}", log["error"]);
+        let scores: Vec<_> =
+            log["samples"].as_array().unwrap().iter().map(|sample| &sample["scores"]["includes"]["value"]).collect();
+        assert_eq!(scores, vec!["C"; samples]);
+    }
 }

@@ -1,0 +1,66 @@
+#!/bin/sh
+# Uses farfork's own commands on the machines of containers. The engine must have a BusyBox image named `box`.
+set -eux
+machine() { docker inspect -f '{{.GraphDriver.Data.Machine}}' "$1"; }
+state() { docker inspect -f '{{.State.Status}}' "$1"; }
+writers() { farfork volume ls --output json | grep -c '"machine"' || true; }
+
+# The container has a volume, as it would from an image's VOLUME.
+docker run -d --name web --init -v /data box sh -c 'echo start >>/data/starts; echo up; exec sleep 999'
+web=$(machine web)
+test "$(docker inspect -f '{{.State.Pid}}' web)" -gt 4194304
+docker top web -o pid | awk 'NR > 1 && $1 <= 4194304 { exit 1 }'
+until docker logs web | grep up; do sleep 0.1; done
+
+# A pause lasts until the container is unpaused.
+farfork pause "$web"
+test "$(state web)" = paused
+docker ps --format '{{.State}}' | grep paused
+docker logs web 2>&1 | grep 'docker unpause'
+farfork ls -q --paused | grep "$web"
+docker unpause web
+test "$(docker exec web cat /data/starts)" = start
+farfork pause "$web"
+test "$(state web)" = paused
+farfork resume "$web"
+test "$(state web)" = running
+
+# A branch has its own copy of the volume.
+branch=$(farfork branch -q "$web")
+test "$(farfork exec "$branch" -- sh -c 'echo branch >>/data/starts; cat /data/starts' | xargs)" = 'start branch'
+farfork rm "$branch"
+test "$(docker exec web cat /data/starts)" = start
+
+# After a rollback to an earlier run, a client that is attached to the later one returns, and the container stops.
+farfork checkpoint "$web"
+docker restart web
+docker logs -f web >/dev/null &
+farfork rollback "$web"
+test "$(state web)" = running
+docker stop -t 2 web
+wait
+test "$(state web) $(writers)" = 'exited 0'
+
+# A rollback brings a stopped container back.
+farfork rollback "$web"
+until state web | grep running; do sleep 0.1; done
+docker exec web grep start /data/starts
+farfork pause "$web"
+docker stop web
+test "$(docker inspect -f '{{.State.Status}} {{.State.ExitCode}}' web)" = 'exited 143'
+
+# A container whose machine has been killed starts again, with its volume.
+docker start web
+docker exec web sh -c 'echo kept >/data/file'
+farfork rm "$web"
+test "$(docker wait web)" = 137
+docker start web
+test "$(docker exec web cat /data/file)" = kept
+
+# Only one running container writes to a volume, but others can be created and copied from.
+docker create --name second --volumes-from web box true
+docker start second 2>&1 | grep 'stop the container web'
+docker exec web sync
+test "$(docker cp second:/data/file - | tar -xO)" = kept
+docker rm -fv second web
+test "$(docker volume ls -q)" = ''

@@ -1,0 +1,71 @@
+//! Reads all files of an image or a container, through the agent of a machine.
+
+use std::fs::File;
+use std::time::Duration;
+
+use agent::build::BuildRequest;
+use agent::protocol::ToAgent;
+use api::wire::{ForkRequest, ForkSource, Terms};
+use hyper::StatusCode;
+use tokio::io::AsyncWriteExt;
+
+use super::record::Image;
+use super::template::template_for;
+use crate::engine::Engine;
+use crate::error::{Error, Result};
+use crate::guest::{self, Guest};
+
+/// Lifetime of the fork of an image, in case this process is killed.
+const FORK_LIFETIME_MS: u64 = 7_200_000;
+/// Time for which that fork waits if the cluster is full or a quota is reached.
+const CAPACITY_TIMEOUT_MS: u64 = 30_000;
+const PIECE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Saves the response to `PackDisk` or `ListDisk` in a new fork of an image. If this is cancelled, the fork's lifetime ends it.
+pub(crate) async fn of_image(engine: &Engine, image: &Image, request: BuildRequest, bytes_max: u64) -> Result<File> {
+    let from = ForkSource::Template(template_for(engine, image, image.size).await?);
+    let terms = Terms { lifetime_ms: Some(FORK_LIFETIME_MS), ..Terms::default() };
+    let forked =
+        engine.client.fork(&ForkRequest { terms, wait_ms: Some(CAPACITY_TIMEOUT_MS), ..ForkRequest::of(from) }).await?;
+    let machine = forked.value.children.first().ok_or_else(|| Error::failed("no machine was started"))?.id.to_string();
+
+    let reading = async {
+        let mut guest = guest::connect(&engine.client, &machine).await?;
+        if !guest::is_current(&mut guest).await? {
+            return Err(Error::unsupported(
+                "reading an image on nodes of an earlier release; upgrade them and their guest files",
+            ));
+        }
+        download(&mut guest, request, bytes_max).await
+    };
+    let file = reading.await;
+
+    // The machine's lifetime ends it if this fails.
+    let _ = engine.client.kill_one(&machine).await;
+    file
+}
+
+/// Saves the response to a request in a temporary file.
+pub(crate) async fn download(guest: &mut Guest, request: BuildRequest, bytes_max: u64) -> Result<File> {
+    guest.sender.send(&ToAgent::Build(request)).await?;
+
+    let mut file = tokio::io::BufWriter::with_capacity(1 << 20, tokio::fs::File::from_std(tempfile::tempfile()?));
+    let mut bytes = 0;
+    while let Some(piece) = next_piece(guest).await? {
+        bytes += piece.len() as u64;
+        if bytes > bytes_max {
+            let message = format!("the files, or their list, are larger than {} MiB", bytes_max >> 20);
+            return Err(Error::new(StatusCode::PAYLOAD_TOO_LARGE, message));
+        }
+        file.write_all(&piece).await?;
+    }
+
+    file.flush().await?;
+    Ok(file.into_inner().into_std().await)
+}
+
+/// Receives the next piece of the response, or `None` at its end.
+pub(crate) async fn next_piece(guest: &mut Guest) -> Result<Option<Vec<u8>>> {
+    let piece = tokio::time::timeout(PIECE_TIMEOUT, guest::next_piece(guest)).await;
+    piece.map_err(|_| Error::failed("the machine has stopped sending its files"))?
+}
