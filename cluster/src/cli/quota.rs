@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use api::wire::{Quota, QuotasAnswer, TenantQuota, UsageQuery, UsageRow};
+use api::wire::{Permissions, Quota, QuotasAnswer, TenantQuota, UsageQuery, UsageRow};
 use clap::{Args, Subcommand, ValueEnum};
 use types::ExitCode as Code;
 
@@ -16,6 +16,7 @@ use super::{Context, size};
 Examples:
   farfork quota ls
   farfork quota set team-7 --machines 200 --ram 256GiB
+  farfork quota set team-7 --submit-builds  # its submit users may run `docker build`
   farfork quota set '*' --builds 4          # for every tenant without a limit of its own")]
 pub struct Arguments {
     #[command(subcommand)]
@@ -56,6 +57,7 @@ enum LimitName {
     Builds,
     Requests,
     Share,
+    SubmitBuilds,
 }
 
 #[derive(Debug, Args)]
@@ -82,6 +84,9 @@ struct Limits {
     /// Share of the capacity and disk space that others leave free; 100 for all of it [default: 75 with several tenants]
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=100))]
     share: Option<u8>,
+    /// Let the tenant's users with the level submit build, commit, load and remove Docker's images
+    #[arg(long)]
+    submit_builds: bool,
 }
 
 /// Report the resource-seconds of each tenant, and of each value of a label
@@ -107,16 +112,20 @@ pub struct UsageArguments {
 }
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
-    let (tenant, quota, done) = match arguments.command {
+    let all = context.client.quotas().await?;
+    let (tenant, quota, submit_builds, done) = match arguments.command {
         Command::Ls => {
-            let answer = context.client.quotas().await?;
             let head = ["TENANT", "MACHINES", "MEMORY", "VCPUS", "STORED", "BUILDS", "REQUESTS/S", "SHARE"];
-            context.output.answer(&answer.raw, || table(head, &[], answer.value.tenants.iter().map(row).collect()))?;
+            context.output.answer(&all.raw, || table(head, &[], all.value.tenants.iter().map(row).collect()))?;
+            for listed in all.value.tenants.iter().filter(|listed| listed.submit_builds) {
+                stderr_line!("the submit users of {} may build images", listed.tenant);
+            }
             return Ok(Code::Ok.into());
         }
         Command::Rm { tenant, names } => {
-            let old = own_quota(&tenant, &context.client.quotas().await?.value);
-            if old == Quota::default() {
+            let old = own_quota(&tenant, &all.value);
+            let has_submit_builds = all.value.tenants.iter().any(|listed| listed.tenant == tenant && listed.submit_builds);
+            if old == Quota::default() && !has_submit_builds {
                 let (message, remedy) =
                     (format!("no quota is set for {tenant}"), "`farfork quota ls` lists tenants".to_owned());
                 return Err(CliError::Usage { message, remedy });
@@ -131,12 +140,17 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
                 requests_per_second: old.requests_per_second.filter(|_| keeps(LimitName::Requests)),
                 share_percent: old.share_percent.filter(|_| keeps(LimitName::Share)),
             };
-            (tenant, quota, if names.is_empty() { "removed" } else { "changed" })
+            let submit_builds = (has_submit_builds && !keeps(LimitName::SubmitBuilds)).then_some(false);
+            (tenant, quota, submit_builds, if names.is_empty() { "removed" } else { "changed" })
         }
         Command::Set { tenant, limits } => {
-            let all = context.client.quotas().await?.value;
-            warn_if_unknown(&tenant, &all);
-            let old = own_quota(&tenant, &all);
+            if limits.submit_builds && tenant == "*" {
+                let message = "--submit-builds cannot be a default".to_owned();
+                return Err(CliError::Usage { message, remedy: "set it for each tenant".to_owned() });
+            }
+
+            warn_if_unknown(&tenant, &all.value);
+            let old = own_quota(&tenant, &all.value);
             let quota = Quota {
                 machines: limits.machines.or(old.machines),
                 memory_bytes: limits.memory.or(old.memory_bytes),
@@ -146,9 +160,15 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
                 requests_per_second: limits.requests.or(old.requests_per_second),
                 share_percent: limits.share.or(old.share_percent),
             };
-            (tenant, quota, "set")
+            (tenant, quota, limits.submit_builds.then_some(true), "set")
         }
     };
+
+    // Nodes of earlier releases refuse this, so it comes before any other change.
+    if let Some(submit_builds) = submit_builds {
+        context.client.set_permissions(&tenant, &Permissions { submit_builds }).await?;
+    }
+
     let answer = context.client.set_quota(&tenant, &quota).await?;
     let which = if tenant == "*" { "the default quota".to_owned() } else { format!("the quota of {tenant}") };
     context.output.answer(&answer.raw, || format!("{done} {which}\n"))?;

@@ -18,6 +18,7 @@ fn routes_require_their_levels() {
     let get = Method::GET;
     let head = Method::HEAD;
     let post = Method::POST;
+    let put = Method::PUT;
     let delete = Method::DELETE;
 
     // One caller per access level, in the order of the rights table's columns: read, submit, admin of one tenant, admin of
@@ -35,6 +36,10 @@ fn routes_require_their_levels() {
         (&get, "/v1/machines/{id}", [true; 4]),
         (&post, "/v1/templates", [false, false, true, true]),
         (&delete, "/v1/templates/{name}", [false, true, true, true]),
+        (&post, "/v1/builds", [false, true, true, true]),
+        (&post, "/v1/builds/prune", [false, true, true, true]),
+        (&post, "/v1/machines/{id}/snapshot", [false, true, true, true]),
+        (&put, "/v1/permissions/{tenant}", [false, false, false, true]),
         (&delete, "/v1/images/{id}", [false, true, true, true]),
         (&post, "/v1/images/{id}/save", [false, false, true, true]),
         (&get, "/v1/templates/{name}/archive", [false, false, true, true]),

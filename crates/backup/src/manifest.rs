@@ -142,6 +142,9 @@ pub(crate) enum Record {
     Job(JobId),
     /// The key and the value of a tenant's record.
     Value(String, Secret),
+    /// The tenant's `submit` users may build images. Its kind is that of quotas, so that earlier releases can list and prune
+    /// the backup.
+    SubmitBuilds,
 }
 
 /// The encrypted part of a backup.

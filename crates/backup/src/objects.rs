@@ -81,6 +81,9 @@ fn settings(state: &State, now_unix_ms: u64) -> Vec<Object> {
         let name = tenant.as_ref().map_or_else(|| "*".to_owned(), Tenant::to_string);
         objects.push(object(Kind::Quota, tenant.as_ref(), name, None, Record::Quota(*quota)));
     }
+    for tenant in &state.tenants.submit_builds {
+        objects.push(object(Kind::Quota, Some(tenant), format!("{tenant}/submit-builds"), None, Record::SubmitBuilds));
+    }
     for (tenant, secrets) in &state.tenants.secrets {
         let record = Record::SecretsAuthority { certificate: secrets.certificate.clone(), key: secrets.key.clone() };
         objects.push(object(Kind::SecretsAuthority, Some(tenant), tenant.to_string(), None, record));

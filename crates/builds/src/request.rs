@@ -9,7 +9,7 @@ use api::wire::{BuildSource, BuildStart, ClusterBuildRequest, DockerfileSource, 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use control::state::format::WITH_KEY_REMOVAL;
-use control::state::{ImageKey, Level, Node, NodeFacts};
+use control::state::{ImageKey, Node, NodeFacts};
 use dockerfile::{Config, Context, Dockerfile, Plan};
 use membership::OperationError;
 use node::guest::template::BuildSpec;
@@ -119,7 +119,8 @@ impl CachedSource {
 
 impl Builds {
     /// Checks a request without starting anything. Users with the level `submit` may only prepare an image or another size of a
-    /// template, since that is part of a fork, and keep it as a pulled image of Docker's API.
+    /// template, since that is part of a fork, and keep it as a pulled image of Docker's API. Their tenant's
+    /// permissions may allow more.
     ///
     /// # Errors
     /// [`BuildError`] if the caller lacks permission, the request is invalid, or this node cannot run builds.
@@ -139,13 +140,13 @@ impl Builds {
             is_for_containers,
         } = request;
         let is_plain_start = start == BuildStart { no_command: start.no_command, ..BuildStart::default() };
-        let is_admin = caller.rights.as_ref().is_some_and(|rights| rights.level >= Level::Admin);
         let is_pulled = |name: &str| name.starts_with(ClusterBuildRequest::PULLED_PREFIX) && !name.contains('/');
         let is_named = name.as_deref().is_some_and(|name| !(is_for_containers && is_pulled(name)));
         let is_upload = matches!(from, BuildSource::Dockerfile(_) | BuildSource::Archive(_));
-        if !is_admin && (is_named || no_cache || !is_plain_start || is_upload) {
-            return Err(OperationError::from(caller.denied("only admins may build named templates and Dockerfiles")).into());
+        if is_named || no_cache || !is_plain_start || is_upload {
+            self.quotas.check_may_build(caller, name.as_deref(), "build named templates and Dockerfiles")?;
         }
+
         memory_bytes.map(MemorySize::from_bytes).transpose().map_err(NodeError::from)?;
         disk_bytes.map(DiskSize::from_bytes).transpose().map_err(NodeError::Disk)?;
         let check = |asked: u64| u8::try_from(asked).ok().filter(|vcpus| (1..=Class::VCPUS_MAX).contains(vcpus));

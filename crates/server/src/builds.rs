@@ -44,6 +44,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// 4 GiB. An archive of images follows in the same way, and has at most 16 GiB. The response has one event per line, and empty
 /// lines; the last event is `done` or `error`. Closing the connection cancels the build. A Dockerfile, an archive, `no_cache`,
 /// `start` settings other than `no_command`, and a `name` that does not begin with `docker.pulled.` need the level `admin`.
+/// Without a name, or with one that begins with `docker.image.`, the tenant's permission `submit_builds` suffices.
 #[utoipa::path(
     post,
     path = "/v1/builds",
@@ -187,7 +188,8 @@ pub(crate) struct PruneQuery {
 /// Empties the build cache
 ///
 /// Removes the caller's cache entries on all nodes, except those that a named template points at, and the responding node's
-/// downloaded layers and cache mounts. Builds that are running may fail.
+/// downloaded layers and cache mounts. Builds that are running may fail. This needs the level `admin`, or the tenant's
+/// permission `submit_builds`.
 #[utoipa::path(
     post,
     path = "/v1/builds/prune",
@@ -200,6 +202,8 @@ pub(crate) async fn prune(
     Extension(caller): Extension<Caller>,
     QueryOf(query): QueryOf<PruneQuery>,
 ) -> Result<Json<PruneAnswer>, ApiError> {
+    app.services().quotas.check_may_build(&caller, None, "prune the build cache")?;
+
     let tenant = caller.tenant_for(query.tenant.as_deref())?;
     let rights = caller.rights.as_ref().map(|rights| Rights { level: rights.level, tenant });
     Ok(Json(app.services().builds.prune_builds(&Caller { rights, ..caller }).await?))

@@ -84,6 +84,9 @@ pub(crate) async fn resume_machine(
 }
 
 /// Saves a running machine as a template; the machine keeps running
+///
+/// This needs the level `admin`. For a name that begins with `docker.image.` or `docker.pulled.`, the tenant's permission
+/// `submit_builds` suffices.
 #[utoipa::path(
     post,
     path = "/v1/machines/{id}/snapshot",
@@ -101,6 +104,8 @@ pub(crate) async fn snapshot(
 ) -> Result<Json<Template>, ApiError> {
     let name = Name::parse(&request.name).map_err(NodeError::from)?;
     about.set(|| request.name);
+    app.services().quotas.check_may_build(&caller, Some(name.as_str()), "save machines as templates")?;
+
     let view = app.services().templates.snapshot(&caller, &id, name).await?;
     Ok(Json(app.services().templates.describe_template(&view)))
 }

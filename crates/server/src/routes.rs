@@ -65,7 +65,8 @@ fn declare_routes() -> Routes {
     routes.public(SUBMIT, routes!(machines::set_lifetime));
     routes.public(SUBMIT, routes!(machines::page_out));
     routes.public(SUBMIT, routes!(pause::pause));
-    routes.public(ADMIN, routes!(pause::snapshot));
+    // The handler requires `admin`, or the tenant's permission to build images.
+    routes.public(SUBMIT, routes!(pause::snapshot));
     routes.public(READ, routes!(pause::list_paused));
     routes.public(SUBMIT, routes!(pause::resume));
     routes.public(SUBMIT, routes!(pause::resume_machine));
@@ -92,7 +93,8 @@ fn declare_routes() -> Routes {
     routes.public(ADMIN, routes!(templates::derive));
     // Anything but preparing a fork requires more rights, which `Builds::prepare_build` checks.
     routes.public(SUBMIT, routes!(builds::build_in_cluster));
-    routes.public(ADMIN, routes!(builds::prune));
+    // The handler requires `admin`, or the tenant's permission to build images.
+    routes.public(SUBMIT, routes!(builds::prune));
     routes.public(ADMIN, routes!(archive::export));
     routes.public(ADMIN, routes!(archive::import));
     routes.public(READ, routes!(templates::show));
@@ -165,6 +167,7 @@ fn declare_routes() -> Routes {
     routes.public(READ, routes!(users::whoami));
     routes.public(READ, routes!(tenants::list_quotas));
     routes.public(Need::Cluster, routes!(tenants::set_quota));
+    routes.public(Need::Cluster, routes!(tenants::set_permissions));
     routes.public(READ, routes!(tenants::usage));
     routes.public(READ, routes!(tenants::list_secrets));
     routes.public(ADMIN, routes!(tenants::set_secret));

@@ -16,7 +16,6 @@ use axum::extract::{Extension, Request, State as Shared};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use builds::{Derivation, PreparedBuild};
-use control::state::Level;
 use hyper::upgrade::OnUpgrade;
 use membership::forward::Forwarded;
 use serde::Deserialize;
@@ -163,7 +162,7 @@ pub(crate) async fn show(
 /// Removes a template
 ///
 /// Machines that were forked from the template keep running. A name that does not begin with `docker.pulled.` needs the level
-/// `admin`.
+/// `admin`. For one that begins with `docker.image.`, the tenant's permission `submit_builds` suffices.
 #[utoipa::path(
     delete,
     path = "/v1/templates/{name}",
@@ -178,9 +177,11 @@ pub(crate) async fn remove(
     PathText(name): PathText,
 ) -> Result<Json<RemovedAnswer>, ApiError> {
     let name = caller.name(&name)?;
-    let is_admin = caller.rights.as_ref().is_some_and(|rights| rights.level >= Level::Admin);
-    if !is_admin && !name.name.as_str().starts_with(ClusterBuildRequest::PULLED_PREFIX) {
-        return Err(caller.denied("only admins may remove templates other than pulled images").into());
+
+    // A node forwards a removal that it has allowed, or one of a cache entry that the caller's build replaces.
+    if forwarded.is_none() && !name.name.as_str().starts_with(ClusterBuildRequest::PULLED_PREFIX) {
+        let action = "remove templates other than pulled images";
+        app.services().quotas.check_may_build(&caller, Some(name.name.as_str()), action)?;
     }
 
     app.services().templates.remove_template(&caller, &name, forwarded.is_some()).await?;

@@ -3,12 +3,13 @@
 use ::node::NodeError;
 use api::Caller;
 use api::wire::{
-    ChangeRecordsAnswer, ChangeRecordsRequest, Quota, QuotasAnswer, RecordsAnswer, RecordsQuery, SecretInfo, SecretRequest,
-    SecretsAnswer, UsageAnswer, UsageQuery,
+    ChangeRecordsAnswer, ChangeRecordsRequest, Permissions, Quota, QuotasAnswer, RecordsAnswer, RecordsQuery, SecretInfo,
+    SecretRequest, SecretsAnswer, UsageAnswer, UsageQuery,
 };
 use axum::extract::State as Shared;
 use axum::{Extension, Json};
 use membership::forward::Forwarded;
+use types::Tenant;
 
 use super::app::App;
 use super::error::ApiError;
@@ -47,6 +48,27 @@ pub(crate) async fn set_quota(
     let tenant = (tenant != "*").then(|| tenant.parse()).transpose().map_err(NodeError::Tenant)?;
     app.services().quotas.set_quota(tenant, quota).await?;
     Ok(Json(quota))
+}
+
+/// Replaces the permissions of a tenant
+///
+/// By default a tenant has none. `GET /v1/quotas` shows them.
+#[utoipa::path(
+    put,
+    path = "/v1/permissions/{tenant}",
+    tag = "tenants",
+    params(("tenant" = String, Path, description = "Name of the tenant")),
+    request_body = Permissions,
+    responses((status = 200, description = "The permissions apply", body = Permissions))
+)]
+pub(crate) async fn set_permissions(
+    Shared(app): Shared<App>,
+    PathText(tenant): PathText,
+    JsonBody(permissions): JsonBody<Permissions>,
+) -> Result<Json<Permissions>, ApiError> {
+    let tenant = tenant.parse::<Tenant>().map_err(NodeError::Tenant)?;
+    app.services().quotas.set_permissions(&tenant, permissions).await?;
+    Ok(Json(permissions))
 }
 
 /// Reports resource-seconds by tenant and label

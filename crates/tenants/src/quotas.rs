@@ -1,16 +1,16 @@
-//! Listing and setting quotas, and the checks that other operations make.
+//! Listing and setting quotas and permissions, and the checks that other operations make.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use api::wire::{self, QuotaUse, QuotasAnswer, TenantQuota};
+use api::wire::{self, ClusterBuildRequest, Permissions, QuotaUse, QuotasAnswer, TenantQuota};
 use api::{Caller, ErrorCode, Who};
 use control::State;
 use control::command::Command;
 use control::quota::{Amounts, Exceeded};
-use control::state::format::WITH_TENANTS;
-use control::state::{Quota, Resources, TenantStep};
+use control::state::format::{WITH_KEY_REMOVAL, WITH_TENANTS};
+use control::state::{Level, Quota, Resources, TenantStep};
 use futures_util::StreamExt;
 use membership::placing::check_format;
 use membership::{ClusterError, LocalNode, Membership, OperationError};
@@ -44,18 +44,19 @@ impl Quotas {
     pub async fn list_quotas(&self, caller: &Caller) -> Result<QuotasAnswer, OperationError> {
         let (state, quotas) = (self.local.member()?.read().await?, self.accounts()?);
         let of_users = state.users.values().filter_map(|user| user.rights.tenant.as_ref());
-        let named =
-            state.templates.keys().map(|(tenant, _)| tenant).chain(of_users).chain(state.tenants.quotas.keys().flatten());
+        let with_settings = state.tenants.quotas.keys().flatten().chain(&state.tenants.submit_builds);
+        let named = state.templates.keys().map(|(tenant, _)| tenant).chain(of_users).chain(with_settings);
         let own = caller.tenant().cloned().unwrap_or_default();
         let tenants: BTreeSet<Tenant> = named.chain([&own]).filter(|tenant| caller.sees(tenant)).cloned().collect();
         let stored = |key: Option<Tenant>| view(state.tenants.quotas.get(&key).copied().unwrap_or_default());
         let describe = |tenant: Tenant| {
             let (own, limits) = (stored(Some(tenant.clone())), view(state.quota_of(&tenant)));
+            let submit_builds = state.tenants.submit_builds.contains(&tenant);
             async move {
                 let Report { held, stored_bytes, .. } = quotas.total(&tenant).await;
                 let Amounts { reserved, memory_bytes, vcpus, builds } = held;
                 let used = QuotaUse { machines: reserved.machines, memory_bytes, vcpus, stored_bytes, builds };
-                TenantQuota { tenant: tenant.to_string(), own, limits, used }
+                TenantQuota { tenant: tenant.to_string(), own, limits, used, submit_builds }
             }
         };
         let tenants = futures_util::stream::iter(tenants).map(describe).buffered(SURVEYS_MAX).collect().await;
@@ -75,6 +76,45 @@ impl Quotas {
         }
         let quota = Quota { machines, memory_bytes, vcpus, stored_bytes, builds, requests_per_second, share_percent };
         self.commit_for_tenant(&tenant.clone().unwrap_or_default(), TenantStep::SetQuota(tenant, quota)).await.map(drop)
+    }
+
+    /// Replaces the permissions of a tenant. Builds that are running continue.
+    ///
+    /// # Errors
+    /// Fails if a node is too old, or there is no quorum.
+    pub async fn set_permissions(&self, tenant: &Tenant, permissions: Permissions) -> Result<(), OperationError> {
+        let state = self.local.member()?.read().await?;
+        check_format(&state, WITH_KEY_REMOVAL, "builds by submit users")?;
+
+        let step = TenantStep::SetSubmitBuilds(tenant.clone(), permissions.submit_builds);
+        self.commit_for_tenant(tenant, step).await.map(drop)
+    }
+
+    /// Checks that the caller may do what `action` says with a build or a template, whose `name` is given without its tenant.
+    ///
+    /// # Errors
+    /// Fails unless the caller is an admin, or its tenant has `submit_builds` and the name is absent or one of Docker's images.
+    pub fn check_may_build(&self, caller: &Caller, name: Option<&str>, action: &str) -> Result<(), OperationError> {
+        let level = caller.rights.as_ref().map(|rights| rights.level);
+        if level == Some(Level::Admin) {
+            return Ok(());
+        }
+
+        let prefixes = [ClusterBuildRequest::MADE_PREFIX, ClusterBuildRequest::PULLED_PREFIX];
+        let is_image = |name: &str| !name.contains('/') && prefixes.iter().any(|prefix| name.starts_with(*prefix));
+        if level != Some(Level::Submit) || name.is_some_and(|name| !is_image(name)) {
+            return Err(caller.denied(format!("only admins may {action}")).into());
+        }
+
+        // The local state suffices, since a change waits until the nodes have applied it.
+        let state = self.local.member()?.consensus.stale();
+        if caller.tenant().is_some_and(|tenant| state.tenants.submit_builds.contains(tenant)) {
+            return Ok(());
+        }
+
+        let tenant = caller.tenant().cloned().unwrap_or_default();
+        let why = format!("only admins may {action}, unless `farfork quota set {tenant} --submit-builds` allows it");
+        Err(caller.denied(why).into())
     }
 
     /// Counts a request against its tenant's rate, unless another node has forwarded it.

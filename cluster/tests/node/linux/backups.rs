@@ -71,7 +71,7 @@ fn real_cluster_of_three_is_restored_into_one_node() {
     provide(cluster.node(1), BASE);
     cluster.template(2, "team/probe");
     let user = node.json(&["user", "add", "ann", "--tenant", "default", "--level", "submit"]);
-    node.json(&["quota", "set", "team", "--machines", "7"]);
+    node.json(&["quota", "set", "team", "--machines", "7", "--submit-builds"]);
     std::fs::write(path("value"), "sk-7f3a9c1e").unwrap();
     node.json(&["secret", "set", "api", "--from-file", &path("value"), "--host", "api.example.test", "--allow-http"]);
     node.json(&["volume", "create", "data", "--size", "32MiB"]);
@@ -101,7 +101,7 @@ fn real_cluster_of_three_is_restored_into_one_node() {
 
     let made = node.json(&["backup", &path("backups")]);
     let objects = json!({
-        "user": 1, "quota": 1, "secrets_ca": 1, "secret": 1, "claims": 1, "template": 3, "volume": 1, "paused": 1, "checkpoint": 1, "job": 2
+        "user": 1, "quota": 2, "secrets_ca": 1, "secret": 1, "claims": 1, "template": 3, "volume": 1, "paused": 1, "checkpoint": 1, "job": 2
     });
     assert_eq!((&made["backup"]["objects"], &made["backup"]["missing"]), (&objects, &json!([])), "{running} is not in it");
     assert_eq!(cluster.node(2).cli(&["backup", &path("backups"), "--output", "json"]).error_code(), "AUTHORITY_SEALED");
@@ -142,7 +142,8 @@ fn real_cluster_of_three_is_restored_into_one_node() {
     assert_eq!(sh(node, &machine, "cat /tmp/note"), "checkpoint");
     assert!(node.cli(&["claim", &machine, "once"]).out.contains("paid"));
     assert_eq!([&finished, &cancelled].map(|job| results(node, job)), expected);
-    assert!(node.json(&["quota", "ls"]).to_string().contains(r#""machines":7"#));
+    let quotas = node.json(&["quota", "ls"]).to_string();
+    assert!(quotas.contains(r#""machines":7"#) && quotas.contains(r#""submit_builds":true"#), "{quotas}");
     node.json(&["fork", "team/probe"]);
     let of_snapshot = only_child(&node.json(&["fork", "mounted"]));
     assert_eq!(sh(node, &of_snapshot, "echo 3 >/proc/sys/vm/drop_caches; cat /data/note"), "first");

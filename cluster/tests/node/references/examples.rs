@@ -305,6 +305,7 @@ pub(super) const SECTIONS: [(&str, &[Example]); 14] = [
         "Quotas, usage and secrets",
         &[
             runs("tenants_set_quota", &["ask /v1/quotas/team-7 -X PUT -d '{\"machines\":200}'"]),
+            runs("tenants_set_permissions", &["ask /v1/permissions/team-7 -X PUT -d '{\"submit_builds\":true}'"]),
             runs("tenants_list_quotas", &["ask /v1/quotas | jq '.tenants[] | select(.tenant == \"team-7\")'"]),
             runs("tenants_usage", &["ask '/v1/usage?tenant=default' | jq '.rows[0] | keys'"]),
             runs(

@@ -6,8 +6,8 @@
 use super::path::path;
 use super::{BodyStream, Client, ClientError, Parsed};
 use crate::wire::{
-    ChangeRecordsAnswer, ChangeRecordsRequest, EventsQuery, Quota, QuotasAnswer, RecordsAnswer, SecretInfo, SecretRequest,
-    SecretsAnswer, UsageAnswer, UsageQuery,
+    ChangeRecordsAnswer, ChangeRecordsRequest, EventsQuery, Permissions, Quota, QuotasAnswer, RecordsAnswer, SecretInfo,
+    SecretRequest, SecretsAnswer, UsageAnswer, UsageQuery,
 };
 
 impl Client {
@@ -34,6 +34,11 @@ impl Client {
     /// Replaces the quota of a tenant, or with `*` the default quota.
     pub async fn set_quota(&self, tenant: &str, quota: &Quota) -> Result<Parsed<Quota>, ClientError> {
         self.put(&path(&["quotas", tenant]), quota).await
+    }
+
+    /// Replaces the permissions of a tenant.
+    pub async fn set_permissions(&self, tenant: &str, permissions: &Permissions) -> Result<Parsed<Permissions>, ClientError> {
+        self.put(&path(&["permissions", tenant]), permissions).await
     }
 
     /// Returns resource-seconds by tenant and label.

@@ -53,6 +53,8 @@ pub struct ClusterBuildRequest {
 impl ClusterBuildRequest {
     /// Prefix of the names of pulled images of Docker's API, which users with the level `submit` may create and remove.
     pub const PULLED_PREFIX: &str = "docker.pulled.";
+    /// Prefix of the names of its other images, for which those users need their tenant's permission `submit_builds`.
+    pub const MADE_PREFIX: &str = "docker.image.";
 
     /// Creates a request with the API's defaults for all optional fields.
     #[must_use]

@@ -76,7 +76,8 @@ pub use template::{
     Template, TemplatesAnswer,
 };
 pub use tenants::{
-    Quota, QuotaUse, QuotasAnswer, SecretInfo, SecretRequest, SecretsAnswer, TenantQuota, UsageAnswer, UsageQuery, UsageRow,
+    Permissions, Quota, QuotaUse, QuotasAnswer, SecretInfo, SecretRequest, SecretsAnswer, TenantQuota, UsageAnswer, UsageQuery,
+    UsageRow,
 };
 pub use terms::{
     AtEnd, Egress, HeaderRules, PausedAnswer, PausedMachine, PublishedPort, RateLimits, ResumeRequest, Resumed, Terms,

@@ -29,6 +29,15 @@ pub struct Quota {
     pub share_percent: Option<u8>,
 }
 
+/// Rights that a tenant's users have beyond their levels.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Permissions {
+    /// Whether users with the level `submit` may build, commit, load and remove the images of Docker's API, run builds without a
+    /// name, and prune the build cache.
+    pub submit_builds: bool,
+}
+
 /// Resources that a tenant holds.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct QuotaUse {
@@ -55,6 +64,9 @@ pub struct TenantQuota {
     pub limits: Quota,
     /// Resources that it holds.
     pub used: QuotaUse,
+    /// Whether its users with the level `submit` may build images.
+    #[serde(default)]
+    pub submit_builds: bool,
 }
 
 /// Quotas of the tenants that the caller may see.

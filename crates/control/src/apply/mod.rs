@@ -95,7 +95,7 @@ fn execute(state: &mut State, command: &Command) -> CommandResult {
         Command::Volume { tenant, node, step } => volumes::step(state, tenant, *node, step),
         Command::History { node, step } => history::step(state, *node, step),
         Command::Catalog { node, step } => catalog::step(state, *node, step),
-        Command::Tenants(step) => tenants::step(&mut state.tenants, step),
+        Command::Tenants(step) => tenants::step(state, step),
         Command::Pause { machine, image, node, step } => paused::step(state, *machine, image, *node, step),
         Command::PauseGroup { node, steps } => {
             all_or_none(state, steps, |state, (machine, image, step)| paused::step(state, *machine, image, *node, step))

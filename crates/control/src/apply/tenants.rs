@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use super::CommandResult;
 use crate::command::{CommandResponse, Refusal};
-use crate::state::{Quota, Secrets, StoredSecret, TenantStep, Tenants};
+use crate::state::{Quota, Secrets, State, StoredSecret, TenantStep};
 
 /// Maximum number of secrets of a tenant.
 const SECRETS_MAX: usize = 100;
 
-pub(super) fn step(tenants: &mut Tenants, step: &TenantStep) -> CommandResult {
+pub(super) fn step(state: &mut State, step: &TenantStep) -> CommandResult {
+    let tenants = &mut state.tenants;
     match step {
         TenantStep::SetQuota(tenant, quota) if *quota == Quota::default() => _ = tenants.quotas.remove(tenant),
         TenantStep::SetQuota(tenant, quota) => _ = tenants.quotas.insert(tenant.clone(), *quota),
@@ -33,6 +34,14 @@ pub(super) fn step(tenants: &mut Tenants, step: &TenantStep) -> CommandResult {
         TenantStep::RemoveSecret(tenant, name) => {
             let removed = tenants.secrets.get_mut(tenant).and_then(|secrets| Arc::make_mut(secrets).named.remove(name));
             removed.ok_or_else(|| Refusal::UnknownSecret(name.clone()))?;
+        }
+        TenantStep::SetSubmitBuilds(tenant, is_allowed) => {
+            if *is_allowed {
+                tenants.submit_builds.insert(tenant.clone());
+            } else {
+                tenants.submit_builds.remove(tenant);
+            }
+            state.has_format_7_entries = true;
         }
     }
     Ok(CommandResponse::Done)

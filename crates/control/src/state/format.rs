@@ -8,7 +8,7 @@
 //! | 4 | checkpoints, claims, handovers | those, the byte 4, the paused machines, the volumes, and the histories |
 //! | 5 | quotas, secrets | those, the byte 5, the parts of format 4, and the tenants |
 //! | 6 | trimming, later copies of outputs, outputs of stopped tasks, restores, pools, records | those, the byte 6, the parts of format 5, those copies, the last recovery, the pools, and the records |
-//! | 7 | the removal of idempotency keys; copies and checkpoints of machines that write to volumes; steps of groups | those, the byte 7, the parts of format 6, and the versions of those checkpoints |
+//! | 7 | the removal of idempotency keys; copies and checkpoints of machines that write to volumes; steps of groups; builds by `submit` users | those, the byte 7, the parts of format 6, the versions of those checkpoints, and the tenants with such builds |
 //!
 //! A state is written in the oldest format that can hold it. It must come last in any encoding that contains one.
 
@@ -109,8 +109,8 @@ impl Serialize for State {
                     .serialize(to)
             }
             format => {
-                let versions = &volumes.checkpointed;
-                (first, format, paused, volumes, histories, tenants, output_copies, recovered_by, pools, records, versions)
+                let added = (&volumes.checkpointed, &tenants.submit_builds);
+                (first, format, paused, volumes, histories, tenants, output_copies, recovered_by, pools, records, added)
                     .serialize(to)
             }
         }
@@ -156,7 +156,9 @@ impl<'de> Visitor<'de> for Parts {
             state.records = parts.next_element()?.ok_or_else(|| Error::invalid_length(9, &self))?;
         }
         if format >= WITH_KEY_REMOVAL {
-            state.volumes.checkpointed = parts.next_element()?.ok_or_else(|| Error::invalid_length(10, &self))?;
+            let (checkpointed, submit_builds) = parts.next_element()?.ok_or_else(|| Error::invalid_length(10, &self))?;
+            state.volumes.checkpointed = checkpointed;
+            state.tenants.submit_builds = submit_builds;
             state.has_format_7_entries = true;
         }
         Ok(state)

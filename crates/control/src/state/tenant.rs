@@ -1,6 +1,6 @@
 //! Quotas and secrets of tenants.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -19,6 +19,9 @@ pub struct Tenants {
     pub quotas: BTreeMap<Option<Tenant>, Quota>,
     /// Secrets by tenant.
     pub secrets: BTreeMap<Tenant, Arc<Secrets>>,
+    /// Tenants whose `submit` users may build images. Encoded at the end of a state of format 7.
+    #[serde(skip)]
+    pub submit_builds: BTreeSet<Tenant>,
 }
 
 /// Limits on a tenant in the whole cluster. `None` is no limit.
@@ -87,6 +90,8 @@ pub enum TenantStep {
     SetSecret(Tenant, String, Box<StoredSecret>),
     /// Removes a secret.
     RemoveSecret(Tenant, String),
+    /// Sets whether a tenant's `submit` users may build images. Format 7.
+    SetSubmitBuilds(Tenant, bool),
 }
 
 impl State {

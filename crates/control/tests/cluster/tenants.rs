@@ -2,6 +2,7 @@
 
 use control::State;
 use control::command::{Command, Refusal};
+use control::state::format::WITH_KEY_REMOVAL;
 use control::state::{Quota, StoredSecret, TenantStep};
 use types::Tenant;
 use uuid::Uuid;
@@ -34,6 +35,18 @@ fn a_state_keeps_its_old_encoding_while_it_has_no_quota() {
     assert_eq!(postcard::from_bytes::<State>(&after).unwrap(), cluster.state);
     cluster.run(Command::Tenants(TenantStep::SetQuota(None, Quota::default()))).unwrap();
     assert_eq!(postcard::to_stdvec(&cluster.state).unwrap().len(), before.len());
+}
+
+#[test]
+fn a_snapshot_keeps_which_tenants_have_submit_builds() {
+    let mut cluster = Cluster::new(2, 10);
+    for is_allowed in [true, false] {
+        cluster.run(Command::Tenants(TenantStep::SetSubmitBuilds(Tenant::default(), is_allowed))).unwrap();
+
+        let restored: State = postcard::from_bytes(&postcard::to_stdvec(&cluster.state).unwrap()).unwrap();
+        assert_eq!(restored.tenants.submit_builds.contains(&Tenant::default()), is_allowed);
+        assert_eq!(restored.format(), WITH_KEY_REMOVAL);
+    }
 }
 
 #[test]

@@ -226,12 +226,27 @@ fn real_tenants_have_their_own_containers_over_https() {
     let context = format!("{PROGRAM} context add team --url https://127.0.0.1:7443 --authority {authority} --token-file token");
     let list = "docker ps -aq; docker images -q; docker volume ls -q";
     let run = format!("docker run --name job -m 64m -v data:/data {image} cat /version; docker rm job; docker volume ls -q");
-    let script = format!("{context} >&2; {PROGRAM} --context team docker --ram 256MiB -- sh -ec '{list}; {run}'");
-    let mut command = stage.cluster.program(1, "sh");
-    command.args(["-ec", &script]).current_dir(work).env("PATH", &stage.path).env("HOME", work);
-    let said = CliOutput::of(command.env("FARFORK_CONFIG", work.join("config.toml")).output().unwrap());
+    let sh = |script: &str| {
+        let mut command = stage.cluster.program(1, "sh");
+        command.args(["-ec", script]).current_dir(work).env("PATH", &stage.path).env("HOME", work);
+        CliOutput::of(command.env("FARFORK_CONFIG", work.join("config.toml")).output().unwrap())
+    };
+    let docker = |script: &str| sh(&format!("{PROGRAM} --context team docker --ram 256MiB -- sh -ec '{script}'"));
+    assert_eq!(sh(&context).code, Some(0));
+    let said = docker(&format!("{list}; {run}"));
     assert_eq!(said.out, "onejob\ndata\n", "{}", said.err);
     assert_eq!(stage.sh(0, "docker rm job; docker volume ls -q"), "job\nother\n");
+
+    std::fs::create_dir(work.join("app")).unwrap();
+    std::fs::write(work.join("app/Dockerfile"), format!("FROM {image}\nRUN echo built >/version\n")).unwrap();
+    let said = docker("docker build -q -t app app");
+    assert!(said.code != Some(0) && said.err.contains("quota set team --submit-builds"), "{}", said.err);
+
+    stage.cluster.node(0).json(&["quota", "set", "team", "--submit-builds"]);
+    let make = "docker build -q -t app app; docker run --name job app touch /new; docker commit job changed; docker rm job";
+    let reload = "docker save -o changed.tar changed; docker rmi changed app; docker load -i changed.tar";
+    let said = docker(&format!("({make}; {reload}) >&2; docker run --rm changed cat /version /new"));
+    assert_eq!(said.out, "built\n", "{}", said.err);
 }
 
 #[test]
