@@ -67,6 +67,44 @@ fn https(cluster: &Cluster, host: usize, token: &str, method: &str, path: &str, 
 }
 
 #[test]
+fn submit_builds_allows_only_the_templates_of_dockers_images() {
+    let cluster = shared("submit-builds", &[]);
+    let node = cluster.node(0);
+    let (_, admin_token) = tenant(&cluster, "a", 0);
+    let ann = User::on(&cluster, 1);
+    let added = node.json(&["user", "add", "ann", "--level", "submit", "--tenant", "a"]);
+    ann.context("c", &added, port(&cluster, 1));
+    let machine = ids(&node.json(&["fork", "a/warm", "--on", "node-2"])["children"]).remove(0);
+    let build = |name: &str| {
+        let request = json!({ "from": { "dockerfile": { "text": "" } }, "name": name });
+        https(&cluster, 1, added["token"].as_str().unwrap(), "POST", "/v1/builds", &request.to_string())
+    };
+
+    // Neither a tenant's admin nor another tenant's permission turns it on.
+    assert_eq!(https(&cluster, 0, &admin_token, "PUT", "/v1/permissions/a", r#"{"submit_builds":true}"#).0, 403);
+    node.json(&["quota", "set", "b", "--submit-builds"]);
+    let (status, refusal) = build("docker.image.one");
+    assert!(status == 403 && refusal.contains("quota set a --submit-builds"), "{refusal}");
+    assert_eq!(ann.refused(&["snapshot", &machine, "docker.image.one"]), "FORBIDDEN");
+    assert_eq!(ann.refused(&["template", "prune"]), "FORBIDDEN");
+
+    node.json(&["quota", "set", "a", "--submit-builds"]);
+    node.json(&["quota", "set", "a", "--machines", "5"]);
+    assert_eq!(ann.json(&["quota", "ls"])["tenants"][0]["submit_builds"], true);
+    assert_eq!(["docker.image.one", "warm", "b/docker.image.one"].map(|name| build(name).0 == 403), [false, true, true]);
+    for name in ["docker.image.one", "docker.image.two"] {
+        ann.json(&["snapshot", &machine, name]);
+    }
+    ann.json(&["template", "rm", "docker.image.one"]);
+    ann.json(&["template", "prune"]);
+    assert_eq!(ann.refused(&["snapshot", &machine, "other"]), "FORBIDDEN");
+    assert_eq!(ann.refused(&["template", "rm", "warm"]), "FORBIDDEN");
+
+    node.json(&["quota", "rm", "a", "submit-builds"]);
+    assert_eq!(ann.refused(&["template", "rm", "docker.image.two"]), "FORBIDDEN");
+}
+
+#[test]
 fn quotas_hold_under_a_hundred_concurrent_forks_at_three_nodes() {
     // Quotas are exact only while the nodes respond to each other within a fifth of this time.
     let cluster = with_https("quotas", &["--suspect-after=30s"]);
