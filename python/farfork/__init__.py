@@ -8,7 +8,7 @@ from ._events import ClusterEvent
 from ._history import Change, Checkpoint, Claim, Diff, Effect, Event, Log
 from ._jobs import TaskResult
 from ._machines import FirstResult, Result, Terms
-from ._networks import Network, NetworkMember
+from ._networks import Group, GroupSnapshot, Network, NetworkMember
 from ._tenants import Quota, Secret, TenantQuota, Usage
 from ._volumes import Volume
 
@@ -29,6 +29,8 @@ __all__ = [
     "Error",
     "Event",
     "FirstResult",
+    "Group",
+    "GroupSnapshot",
     "GuestError",
     "Job",
     "Log",

@@ -27,7 +27,7 @@ from ._events import EventCursor
 from ._history import Checkpoint, as_list, parse, parse_all
 from ._http import Endpoint, query, segment
 from ._machines import BaseMachine, Terms, arguments_of, fields_of, kill_all, milliseconds, raise_first_failure, rate_limits_of
-from ._networks import Network, network_of
+from ._networks import Group, GroupSnapshot, Network, network_of
 from ._tenants import Quota, Secret, TenantQuota, Usage
 from ._volumes import Volume, mounts_of, volume_of
 
@@ -275,6 +275,50 @@ class BaseClient(ABC, Generic[N, M, G, J]):
         """Removes a private network. It must have no running or paused members."""
         await self._api.call("DELETE", f"/v1/networks/{segment(name)}")
 
+    async def _branch_network(self, name: str, count: int = 1, *, on: str | None = None) -> list[Group[M]]:
+        """Starts `count` copies of a network's group from one instant, or none. Each has networks of its own."""
+        response = await self._api.call("POST", f"/v1/networks/{segment(name)}/branch", count=count, on=on)
+        return [self._group_of(copy) for copy in response["copies"]]
+
+    async def _pause_network(self, name: str) -> Group[M]:
+        """Pauses all machines of a network's group, or none."""
+        return self._group_of(await self._api.call("POST", f"/v1/networks/{segment(name)}/pause"))
+
+    async def _resume_network(self, name: str, *, on: str | None = None) -> Group[M]:
+        """Resumes the members of a network that were paused as a group."""
+        return self._group_of(await self._api.call("POST", f"/v1/networks/{segment(name)}/resume", on=on))
+
+    async def _move_network(self, name: str, on: str | None = None) -> Group[M]:
+        """Moves a network's group to the node `on`, by default any other with room."""
+        return self._group_of(await self._api.call("POST", f"/v1/networks/{segment(name)}/move", to=on))
+
+    async def _kill_network(self, name: str) -> None:
+        """Kills the running and paused machines that a network connects. The networks of a copy end with them."""
+        await self._api.call("POST", f"/v1/networks/{segment(name)}/kill")
+
+    async def _snapshot_network(self, name: str, snapshot: str) -> GroupSnapshot:
+        """Saves the state of a network's group under the name `snapshot`. Its machines keep running."""
+        return parse(GroupSnapshot, await self._api.call("POST", f"/v1/networks/{segment(name)}/snapshot", name=snapshot))
+
+    async def _network_snapshots(self) -> list[GroupSnapshot]:
+        return parse_all(GroupSnapshot, (await self._api.call("GET", "/v1/network-snapshots"))["snapshots"])
+
+    async def _fork_network_snapshot(self, name: str, count: int = 1, *, on: str | None = None) -> list[Group[M]]:
+        """Starts `count` copies of a group from its snapshot, or none."""
+        response = await self._api.call("POST", f"/v1/network-snapshots/{segment(name)}/fork", count=count, on=on)
+        return [self._group_of(copy) for copy in response["copies"]]
+
+    async def _remove_network_snapshot(self, name: str) -> None:
+        """Removes the snapshot of a group, with its templates."""
+        await self._api.call("DELETE", f"/v1/network-snapshots/{segment(name)}")
+
+    def _group_of(self, row: Mapping[str, Any]) -> Group[M]:
+        members = []
+        for member in row["members"]:
+            about = {"id": member["machine"], "node": member.get("node"), "private_address": member["address"]}
+            members.append((member["service"], self._new_machine(about)))
+        return Group(row["network"], row["tenant"], members)
+
     async def _submit(
         self,
         template: str,
@@ -374,6 +418,10 @@ class BaseClient(ABC, Generic[N, M, G, J]):
     async def _set_quota(self, tenant: str, **limits: Unpack[Quota]) -> None:
         """Replaces the quota of a tenant, or the default quota if `tenant` is `*`. Without limits, removes it."""
         await self._api.call("PUT", f"/v1/quotas/{segment(tenant)}", **limits)
+
+    async def _set_permissions(self, tenant: str, *, submit_builds: bool) -> None:
+        """Sets whether a tenant's `submit` users may build images."""
+        await self._api.call("PUT", f"/v1/permissions/{segment(tenant)}", submit_builds=submit_builds)
 
     async def _usage(
         self,

@@ -309,6 +309,12 @@ class BaseMachine(ABC, Generic[N]):
         """Unmounts the volumes at these paths, or else all. Changes to a `cow` volume are discarded."""
         await self._api.call("POST", f"/v1/machines/{self.id}/volumes/detach", paths=list(paths))
 
+    async def _set_networks(self, join: Sequence[str], *, aliases: Sequence[str] = (), network: bool | None = None) -> None:
+        """Replaces the machine's private networks. `network` opens or closes its way out, which by default stays as it is."""
+        path = f"/v1/machines/{self.id}/networks"
+        response = await self._api.call("POST", path, networks=joins_of(join, aliases), has_way_out=network)
+        self.private_address = response.get("address")
+
     async def _pause(self) -> None:
         await self._api.call("POST", f"/v1/machines/{self.id}/pause")
 

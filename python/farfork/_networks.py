@@ -2,9 +2,11 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 from ._history import parse_all
+
+M = TypeVar("M")
 
 
 @dataclass(frozen=True)
@@ -27,6 +29,35 @@ class Network:
     is_internal: bool
     created_unix_ms: int
     members: list[NetworkMember]
+
+
+@dataclass(frozen=True)
+class Group(Generic[M]):
+    """Machines that private networks connect. Requests name it by `network`, and `group["db"]` is the machine of a service."""
+
+    network: str
+    tenant: str
+    members: list[tuple[str, M]]
+    """Each machine after its service, which several may share."""
+
+    def __getitem__(self, service: str) -> M:
+        """Returns the first machine of a service."""
+        for name, machine in self.members:
+            if name == service:
+                return machine
+        raise KeyError(service)
+
+
+@dataclass(frozen=True)
+class GroupSnapshot:
+    """The state of a group at one instant. An incomplete snapshot can only be removed."""
+
+    name: str
+    tenant: str
+    network: str
+    created_unix_ms: int
+    is_complete: bool
+    services: list[str]
 
 
 def network_of(row: Any) -> Network:

@@ -5,6 +5,7 @@ import { build, buildTemplate, buildWhenRoom, isImage, needsBuild, requestFor } 
 import type { BuildOptions, DeriveOptions, SourceOptions } from "./builds.js";
 import { FarforkError } from "./errors.js";
 import { events, type EventsOptions, position } from "./events.js";
+import { type CopyOptions, Group } from "./group.js";
 import { Api, type Cancellable, type Connection, type Schemas } from "./http.js";
 import { Job, type JobOptions, jobRequest } from "./job.js";
 import { type About, idOf, Machine, Machines, throwFirst } from "./machine.js";
@@ -167,6 +168,52 @@ export class Client {
     await this.#api.call("delete", "/v1/networks/{name}", { path: { name } });
   }
 
+  /** Starts copies of a network's group from one instant, or none. Each has networks of its own. */
+  async branchNetwork(name: string, { count, on }: CopyOptions = {}): Promise<Group[]> {
+    const { copies } = await this.#api.call("post", "/v1/networks/{name}/branch", { path: { name }, body: { count, on } });
+    return copies.map((copy) => new Group(this.#api, copy));
+  }
+
+  /** Pauses all machines of a network's group, or none. */
+  async pauseNetwork(name: string): Promise<Group> {
+    return new Group(this.#api, await this.#api.call("post", "/v1/networks/{name}/pause", { path: { name } }));
+  }
+
+  /** Resumes the members of a network that were paused as a group. */
+  async resumeNetwork(name: string, { on }: { on?: string } = {}): Promise<Group> {
+    return new Group(this.#api, await this.#api.call("post", "/v1/networks/{name}/resume", { path: { name }, body: { on } }));
+  }
+
+  /** Moves a network's group to the node `on`, by default any other with room. */
+  async moveNetwork(name: string, on?: string): Promise<Group> {
+    return new Group(this.#api, await this.#api.call("post", "/v1/networks/{name}/move", { path: { name }, body: { to: on } }));
+  }
+
+  /** Kills the running and paused machines that a network connects. The networks of a copy end with them. */
+  async killNetwork(name: string): Promise<void> {
+    await this.#api.call("post", "/v1/networks/{name}/kill", { path: { name } });
+  }
+
+  /** Saves the state of a network's group under the name `snapshot`. Its machines keep running. */
+  async snapshotNetwork(name: string, snapshot: string): Promise<Schemas["GroupSnapshot"]> {
+    return this.#api.call("post", "/v1/networks/{name}/snapshot", { path: { name }, body: { name: snapshot } });
+  }
+
+  async networkSnapshots(): Promise<Schemas["GroupSnapshot"][]> {
+    return (await this.#api.call("get", "/v1/network-snapshots", {})).snapshots;
+  }
+
+  /** Starts copies of a group from its snapshot, or none. */
+  async forkNetworkSnapshot(name: string, { count, on }: CopyOptions = {}): Promise<Group[]> {
+    const { copies } = await this.#api.call("post", "/v1/network-snapshots/{name}/fork", { path: { name }, body: { count, on } });
+    return copies.map((copy) => new Group(this.#api, copy));
+  }
+
+  /** Removes the snapshot of a group, with its templates. */
+  async removeNetworkSnapshot(name: string): Promise<void> {
+    await this.#api.call("delete", "/v1/network-snapshots/{name}", { path: { name } });
+  }
+
   /**
    * Submits a job that runs a command or evaluates code, either `inputs` times or once per item of `inputs`.
    *
@@ -204,6 +251,11 @@ export class Client {
   /** Replaces the quota of a tenant, or the default quota if `tenant` is `*`. An empty object removes it. */
   async setQuota(tenant: string, quota: Schemas["Quota"]): Promise<void> {
     await this.#api.call("put", "/v1/quotas/{tenant}", { path: { tenant }, body: quota });
+  }
+
+  /** Sets whether a tenant's `submit` users may build images. */
+  async setPermissions(tenant: string, permissions: Schemas["Permissions"]): Promise<void> {
+    await this.#api.call("put", "/v1/permissions/{tenant}", { path: { tenant }, body: permissions });
   }
 
   /** Returns resource-seconds by tenant and by value of `label`. */

@@ -6,6 +6,8 @@ export { Client } from "./client.js";
 export type { ForkOptions, PrepareOptions, SecretOptions, UsageOptions } from "./client.js";
 export { CommandError, ConflictError, FarforkError } from "./errors.js";
 export type { EventsOptions } from "./events.js";
+export { Group } from "./group.js";
+export type { CopyOptions } from "./group.js";
 export type { Cancellable, Connection, Schemas } from "./http.js";
 export { Job } from "./job.js";
 export type { JobOptions, TaskResult } from "./job.js";

@@ -2,7 +2,7 @@
 
 import { CommandError, ConflictError, errorOf, FarforkError, hasCode } from "./errors.js";
 import type { Api, Cancellable, Schemas } from "./http.js";
-import { argumentsOf, type Command, forkFields, mountOf, type Terms } from "./terms.js";
+import { argumentsOf, type Command, forkFields, joinsOf, mountOf, type Terms } from "./terms.js";
 
 export interface ProgramOptions extends Cancellable {
   env?: Record<string, string>;
@@ -96,7 +96,7 @@ export class Machine implements AsyncDisposable {
   /** In a cluster, the ID of the node on which the machine was last seen. */
   node: string | undefined;
   /** The machine's address on its private networks, if it has joined any. */
-  readonly privateAddress: string | undefined;
+  privateAddress: string | undefined;
   /** The values from `vary` that `branch` assigned to this machine. */
   varied: Record<string, unknown> = {};
   /** The result of the `command` of the `fork` or `branch` that returned this machine. */
@@ -239,6 +239,12 @@ export class Machine implements AsyncDisposable {
   async resume({ on, lifetimeMs }: { on?: string; lifetimeMs?: number } = {}): Promise<void> {
     const body = { on, lifetime_ms: lifetimeMs };
     this.node = (await this.#api.call("post", "/v1/paused/{id}/resume", { path: this.#path, body })).node;
+  }
+
+  /** Replaces the machine's private networks. `network` opens or closes its way out, which by default stays as it is. */
+  async setNetworks(join: string[], { aliases, network }: { aliases?: string[]; network?: boolean } = {}): Promise<void> {
+    const body = { networks: joinsOf({ join, aliases }) ?? [], has_way_out: network };
+    this.privateAddress = (await this.#api.call("post", "/v1/machines/{id}/networks", { path: this.#path, body })).address ?? undefined;
   }
 
   /** Saves the machine's current state as a template. */

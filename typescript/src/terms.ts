@@ -88,7 +88,7 @@ function firstCommand({ command, user, timeoutMs }: Terms): Schemas["ExecRequest
   return undefined;
 }
 
-function joinsOf({ join = [], aliases = [] }: JoinOptions): Schemas["NetworkJoin"][] | undefined {
+export function joinsOf({ join = [], aliases = [] }: JoinOptions): Schemas["NetworkJoin"][] | undefined {
   if (!Array.isArray(join) || !Array.isArray(aliases)) throw new TypeError("join and aliases must be arrays");
   if (aliases.length && !join.length) throw new TypeError("aliases need join");
 

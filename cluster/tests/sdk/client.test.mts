@@ -211,6 +211,30 @@ test("private networks", async () => {
   assert.deepEqual(await client.networks(), []);
 });
 
+test("groups of machines on a network", async () => {
+  await client.createNetwork("grouped", { internal: true });
+  const member = (await client.fork("py", { on: "node-1" })).at(0);
+  await member.setNetworks(["grouped"], { aliases: ["db"] });
+
+  const [copy] = await client.branchNetwork("grouped", { on: "node-0" });
+  assert.ok(member.privateAddress && copy.get("db").privateAddress === member.privateAddress);
+  assert.throws(() => copy.get("cache"), RangeError);
+  await client.killNetwork(copy.network);
+
+  assert.equal((await client.pauseNetwork("grouped")).get("db").node, undefined);
+  assert.equal((await client.resumeNetwork("grouped", { on: "node-1" })).get("db").id, member.id);
+  assert.equal((await client.moveNetwork("grouped", "node-0")).get("db").node, copy.get("db").node);
+
+  const saved = await client.snapshotNetwork("grouped", "typed-seed");
+  assert.deepEqual(await client.networkSnapshots(), [saved]);
+  const [forked] = await client.forkNetworkSnapshot("typed-seed");
+  await client.killNetwork(forked.network);
+  await client.removeNetworkSnapshot("typed-seed");
+
+  await client.killNetwork("grouped");
+  await client.removeNetwork("grouped");
+});
+
 test("networks are sent only if joined", async () => {
   using fake = await fakeNode();
   await fake.client.fork("py", { join: [], aliases: [] });

@@ -176,6 +176,13 @@ async def test_private_networks() -> None:
     network = await client.create_network("async")
     assert not network.is_internal and await client.networks() == [network]
 
+    (member,) = await client.fork("py")
+    await member.set_networks(["async"], aliases=["db"])
+    (copy,) = await client.branch_network("async")
+    assert copy["db"] != member and copy["db"].private_address == member.private_address
+    for name in (copy.network, "async"):
+        await client.kill_network(name)
+
     await client.remove_network("async")
     with pytest.raises(farfork.Error) as refusal:
         await client.fork("py", join=["async"])

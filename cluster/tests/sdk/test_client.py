@@ -235,6 +235,16 @@ def test_mcp() -> None:
         assert "internal" in (await call("create_network", fails=True, name="open", internal=False))["message"]
         assert "internal" in (await call("fork", fails=True, template="py", networks=["open"]))["message"]
         assert "agents" in [network["name"] for network in (await call("list_networks"))["networks"]]
+        await call("fork", template="py", on="node-1", networks=["agents"], aliases=["db"])
+        joiner = (await call("fork", template="py", on="node-1"))["machines"][0]["id"]
+        assert not (await call("set_networks", machine=joiner, networks=["agents"]))["has_way_out"]
+        assert "internal" in (await call("set_networks", fails=True, machine=joiner, networks=["open"]))["message"]
+        (copy,) = (await call("branch_network", network="agents"))["copies"]
+        assert len((await call("kill_network", network=copy["network"]))["members"]) == 2
+        client.machine(joiner).set_networks(["agents"], network=True)
+        assert "internet access" in (await call("branch_network", fails=True, network="agents"))["message"]
+        for tool in ("pause_network", "resume_network", "move_network", "kill_network"):
+            assert len((await call(tool, network="agents"))["members"]) == 2
         await call("remove_network", name="agents")
         assert "template" in (await call("fork", fails=True))["message"]
         assert "name" in (await call("build_template", fails=True))["message"]
@@ -472,6 +482,36 @@ def test_private_networks() -> None:
 
     client.remove_network("back")
     assert client.networks() == []
+
+
+def test_groups() -> None:
+    client.create_network("shop", internal=True)
+    with client.fork("py", on="node-1", join=["shop"], aliases=["db"]) as (db,), client.fork("py", on="node-1") as (app,):
+        app.set_networks(["shop"], aliases=["app"])
+        db.write("/tmp/row", "first")
+
+        (copy,) = client.branch_network("shop", on="node-0")
+        assert copy["db"].node != db.node and copy["db"].read("/tmp/row") == b"first"
+        assert app.private_address and copy["app"].private_address == app.private_address
+        with pytest.raises(KeyError):
+            copy["cache"]
+        client.kill_network(copy.network)
+
+        assert client.pause_network("shop")["db"].node is None
+        assert client.resume_network("shop", on="node-1")["db"] == db
+        assert client.move_network("shop", "node-0")["app"].node == copy["app"].node
+
+        saved = client.snapshot_network("shop", "seeded")
+        assert sorted(saved.services) == ["app", "db"] and client.network_snapshots() == [saved]
+        (forked,) = client.fork_network_snapshot("seeded")
+        assert forked["db"].read("/tmp/row") == b"first"
+        client.kill_network(forked.network)
+        client.remove_network_snapshot("seeded")
+
+        app.set_networks([])
+        assert app.private_address is None
+
+    client.remove_network("shop")
 
 
 def test_networks_are_sent_only_if_joined(fake: FakeNode) -> None:

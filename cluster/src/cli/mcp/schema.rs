@@ -203,7 +203,8 @@ pub(super) enum Tool {
     },
     /// Cancels a job. The results of finished tasks are kept.
     CancelJob { job: String },
-    /// Creates a private network, which machines join through `networks` of `fork`. Copies made by `branch` join none.
+    /// Creates a private network, which machines join through `networks` of `fork`. Copies made by `branch` join none:
+    /// use `branch_network` to copy connected machines.
     CreateNetwork {
         name: String,
         /// Whether the network gives no internet access. By default, it gives access if this server gives machines a network.
@@ -213,6 +214,36 @@ pub(super) enum Tool {
     ListNetworks {},
     /// Removes a private network that has no running or paused members.
     RemoveNetwork { name: String },
+    /// Replaces the private networks of a running machine. Their members must run on its node. Its internet access stays as it is.
+    SetNetworks {
+        machine: String,
+        /// All networks that the machine is to be on; empty to leave them.
+        networks: Vec<String>,
+        /// Additional DNS names of the machine on all these networks.
+        #[serde(default)]
+        aliases: Vec<String>,
+    },
+    /// Copies all machines that a network connects, at one instant and with their connections to one another. Each copy has
+    /// networks of its own. Returns each copy's network, and the machine of each service.
+    BranchNetwork {
+        network: String,
+        /// Number of copies; 1 by default.
+        count: Option<u64>,
+        /// Name of the node for the copies; by default that of the originals.
+        on: Option<String>,
+    },
+    /// Pauses all machines that a network connects.
+    PauseNetwork { network: String },
+    /// Resumes the machines that `pause_network` has paused.
+    ResumeNetwork { network: String },
+    /// Moves all machines that a network connects to another node.
+    MoveNetwork {
+        network: String,
+        /// Name of the node; by default any other with room.
+        on: Option<String>,
+    },
+    /// Kills all running and paused machines that a network connects, such as a copy made by `branch_network`.
+    KillNetwork { network: String },
 }
 
 /// Returns the name, description and input schema of each tool.
@@ -231,6 +262,9 @@ pub(super) fn described() -> Vec<Value> {
 /// Returns the hints that clients use to decide whether a call needs the user's confirmation.
 fn annotations(tool: &str) -> Value {
     let is_read_only = matches!(tool, "list" | "list_networks" | "read_file" | "job_results" | "diff" | "log");
+
+    // An operation on a group has the hints of that on one machine.
+    let tool = tool.strip_suffix("_network").filter(|_| tool != "create_network").unwrap_or(tool);
     json!({
         "readOnlyHint": is_read_only,
         "destructiveHint": !is_read_only && !matches!(tool, "fork" | "branch" | "pause" | "resume" | "job" | "checkpoint" | "claim" | "move" | "create_network"),

@@ -8,9 +8,9 @@ use agent::protocol::{FromAgent, ToAgent};
 use agent::sandbox::{DEFAULT_USER, FileOperation, VARIABLES};
 use api::client::Parsed;
 use api::wire::{
-    AdoptRequest, BranchRequest, BuildStart, CheckpointRequest, Child, ClaimRequest, DiffRequest, EventKind, ForkAnswer,
-    ForkRequest, ForkSource, KillRequest, MachinesQuery, MergeRequest, MoveRequest, RateLimits, RemoveImageQuery,
-    ResumeRequest, RollbackRequest, Terms,
+    AdoptRequest, BranchRequest, BuildStart, CheckpointRequest, Child, ClaimRequest, CopyGroupRequest, DiffRequest, EventKind,
+    ForkAnswer, ForkRequest, ForkSource, KillRequest, LifetimeRequest, MachinesQuery, MergeRequest, MoveRequest, RateLimits,
+    RemoveImageQuery, ResumeGroupRequest, ResumeRequest, RollbackRequest, SetNetworksRequest, Terms,
 };
 use futures_util::StreamExt;
 use serde_json::{Value, json};
@@ -26,6 +26,7 @@ use crate::cli::error::CliError;
 use crate::cli::guest::GuestError;
 use crate::cli::job::{limits, per_template};
 use crate::cli::lifetime::{egress, joins, milliseconds, mount};
+use crate::cli::names::any_network;
 use crate::cli::programs::connect;
 
 /// Maximum number of machines that run a command concurrently.
@@ -182,7 +183,52 @@ impl Tools<'_> {
             }
             Tool::ListNetworks {} => as_json(&context.client.networks().await?),
             Tool::RemoveNetwork { name } => as_json(&context.client.remove_network(&name).await?),
+            Tool::SetNetworks { machine, networks: joined, aliases } => {
+                let request = SetNetworksRequest { networks: joins(&joined, &aliases), has_way_out: None };
+                if !self.arguments.network {
+                    networks::check_internal(context, &request.networks).await?;
+                }
+                as_json(&context.client.set_networks(&machine, &request).await?)
+            }
+            Tool::BranchNetwork { network, count, on } => {
+                let request = CopyGroupRequest { count: count.unwrap_or(1), on };
+                self.branch_network(call, &network_name(&network)?, &request).await
+            }
+            Tool::PauseNetwork { network } => as_json(&context.client.pause_network(&network_name(&network)?).await?),
+            Tool::ResumeNetwork { network } => {
+                as_json(&context.client.resume_network(&network_name(&network)?, &ResumeGroupRequest::default()).await?)
+            }
+            Tool::MoveNetwork { network, on } => {
+                as_json(&context.client.move_network(&network_name(&network)?, &MoveRequest { to: on }).await?)
+            }
+            Tool::KillNetwork { network } => as_json(&context.client.kill_network(&network_name(&network)?).await?),
         }
+    }
+
+    /// Branches a group, and gives the copies this server's lifetime. Kills them if the client will not receive their IDs.
+    async fn branch_network(&self, call: &Call, network: &str, request: &CopyGroupRequest) -> Result<Value, CliError> {
+        if !self.arguments.network {
+            networks::check_offline(self.context, network).await?;
+        }
+
+        let client = &self.context.client;
+        let branched = client.branch_network(network, request).await?;
+        let members = branched.value.copies.iter().flat_map(|copy| &copy.members);
+        let ids: Vec<String> = members.map(|member| member.machine.to_string()).collect();
+
+        let lifetime = LifetimeRequest { lifetime_ms: self.terms().lifetime_ms };
+        let limiting = async {
+            for id in &ids {
+                client.set_lifetime(id, &lifetime).await?;
+            }
+            Ok::<(), CliError>(())
+        };
+        let limited = limiting.await;
+        if limited.is_err() || call.cancellation.is_cancelled() {
+            let killed = self.kill(ids).await;
+            return limited.and(killed);
+        }
+        as_json(&branched)
     }
 
     /// Builds the result of a fork or branch. Kills the children if the client will not receive their IDs.
@@ -344,6 +390,11 @@ fn describe(child: &Child) -> Value {
         Some(address) => json!({ "id": child.id, "private_address": address }),
         None => json!({ "id": child.id }),
     }
+}
+
+/// Returns farfork's name for a network, which may be one of Docker's.
+fn network_name(text: &str) -> Result<String, CliError> {
+    any_network(text).map_err(invalid_arguments)
 }
 
 /// Returns the response as the node sent it, including fields that this version does not know.
