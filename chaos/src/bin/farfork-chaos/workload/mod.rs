@@ -4,10 +4,11 @@
 //! on another host reads all files from its disk, and those that its parent wrote just before the fork. This detects wrong bytes,
 //! lost or duplicated tasks, mixed-up templates, and children that share a sibling's identity. Machines also append
 //! to a volume, which must keep everything that they have flushed, claim an effect, and move. Others form chains of branches and
-//! checkpoints.
+//! checkpoints, or a group.
 
 mod chains;
 mod garbage;
+mod groups;
 mod history;
 mod jobs;
 mod memory;
@@ -16,6 +17,7 @@ mod volumes;
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use api::client::ClientError;
@@ -51,6 +53,8 @@ pub(crate) struct Workload {
     survivors: Mutex<Vec<garbage::Survivor>>,
     /// `None` if a node is too old for volumes.
     volume: Mutex<Option<volumes::Ledger>>,
+    /// Whether all operations on this round's group have succeeded.
+    has_used_group: AtomicBool,
 }
 
 /// Failure of an operation of the workload.
@@ -113,7 +117,7 @@ impl Workload {
     /// Builds the first template, and forks it on every node.
     pub(crate) async fn begin(cluster: &Cluster, run: String) -> Result<Self, Failure> {
         let (templates, identities, ended, survivors, volume) = Default::default();
-        let workload = Self { run, templates, identities, ended, survivors, volume };
+        let workload = Self { run, templates, identities, ended, survivors, volume, has_used_group: AtomicBool::new(false) };
         workload.build(cluster, 0, 0).await?;
         workload.read_checksums(cluster).await?;
         workload.stored(cluster).await?;
@@ -146,12 +150,14 @@ impl Workload {
         let change = async { if builds { self.build(cluster, builder, round).await } else { Ok(()) } };
         let volume = async { if may_add_data { self.use_volume(cluster, &template, child, parent).await } else { Ok(()) } };
         let moved = self.claim_and_move(cluster, &template, [parent, child], recovery);
-        let (job, memory, change, volume, moved) = tokio::join!(job, memory, change, volume, moved);
+        let group =
+            async { if may_add_data { self.use_group(cluster, &template, [child, parent], recovery).await } else { Ok(()) } };
+        let (job, memory, change, volume, moved, group) = tokio::join!(job, memory, change, volume, moved, group);
         match job {
             Ok(times) => (outcome.accepted_after_ms, outcome.done_after_ms) = times,
             Err(failure) => outcome.note(failure, true),
         }
-        outcome.note_all([memory, change, volume, moved], false);
+        outcome.note_all([memory, change, volume, moved, group], false);
         outcome
     }
 
@@ -179,6 +185,7 @@ impl Workload {
         let recovery = Recovery::pending(cluster);
         recovery.mark_done();
         outcome.note_all([self.claim_and_move(cluster, &template, [parent, (parent + 1) % count], &recovery).await], true);
+        outcome.note_all([self.finish_groups(cluster, &template, [parent, (parent + 1) % count], &recovery).await], true);
         outcome.note_all([chains::remove_checkpoints(cluster, &self.run).await], true);
         // This may remove `template`, so it comes after the last use.
         outcome.note_all([self.forget_old(cluster).await], true);
@@ -232,7 +239,7 @@ impl Workload {
     }
 }
 
-/// Removes the jobs, checkpoints, templates and volumes that a run has left in a cluster.
+/// Removes the jobs, groups, checkpoints, templates and volumes that a run has left in a cluster.
 pub(crate) async fn clean(cluster: &Cluster, run: &str) -> Result<(), Failure> {
     let (client, prefix) = (&cluster.hosts[0].client, templates::prefix(run));
     for job in client.get::<JobsAnswer>("/v1/jobs").await?.value.jobs {
@@ -243,6 +250,7 @@ pub(crate) async fn clean(cluster: &Cluster, run: &str) -> Result<(), Failure> {
             client.delete::<RemovedAnswer>(&format!("/v1/jobs/{}", job.id)).await?;
         }
     }
+    groups::remove(cluster, run).await?;
     chains::remove_checkpoints(cluster, run).await?;
     for template in client.get::<TemplatesAnswer>("/v1/templates").await?.value.templates {
         if template.name.starts_with(&prefix) {
