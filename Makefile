@@ -57,7 +57,7 @@ CARGO_HOME ?= $(HOME)/.cargo
 export PATH := $(CARGO_HOME)/bin:$(NODE_BIN):$(PATH):/usr/sbin:/sbin
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-guest demo-program check test test-integrations test-all test-inputs test-programs integration-inputs integration-programs setup-test setup-lint test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build client wheel guest sandboxes package image release check-chart test-kubernetes test-release bench bench-branches bench-network bench-programs chaos soak terminal-bench verify lint lint-builds fix audit fuzz
+.PHONY: help demo demo-guest demo-program check test test-integrations test-all test-inputs test-programs integration-inputs integration-programs setup-test setup-lint test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build client wheel guest sandboxes package image release check-chart test-kubernetes test-release bench bench-branches bench-network bench-groups bench-programs chaos soak terminal-bench verify lint lint-builds fix audit fuzz
 
 help: ## print this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 14
@@ -254,6 +254,11 @@ bench-network: build guest ## measure guests' transfers and forks with the route
 	@mkdir -p target/bench
 	PYTHONPATH=python python3 bench/network.py "$${CARGO_TARGET_DIR:-target}/release/farfork" \
 		--json target/bench/network.json $(NETWORK_ARGS)
+
+bench-groups: build guest ## measure branches of a group of two, beside those of its members, into target/bench (GROUPS_ARGS="--samples 100")
+	@mkdir -p target/bench
+	PYTHONPATH=python python3 bench/groups.py --farfork "$${CARGO_TARGET_DIR:-target}/release/farfork" \
+		--json target/bench/groups.json $(GROUPS_ARGS)
 
 bench-programs: build guest sandboxes ## measure real programs on the software CPU, beside the host and QEMU, into target/bench; needs root (PROGRAMS_ARGS="--rows loop,pip"; docs/performance/programs.md)
 	@mkdir -p target/bench
