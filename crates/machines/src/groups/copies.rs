@@ -48,7 +48,7 @@ pub struct CopyRequest {
 }
 
 impl Message for CopyRequest {
-    const PATH: &'static str = "/v1/between/copies";
+    const PATH: &'static str = "/v1/between/groups";
     type Response = Vec<Group>;
 }
 
