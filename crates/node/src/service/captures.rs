@@ -8,6 +8,7 @@ use types::{FullName, ImageId};
 use super::machines::Machines;
 use super::{Offer, Service};
 use crate::error::NodeError;
+use crate::lifecycle::{Step, transition};
 use crate::registry::{Image, MachineGuard};
 
 /// Keeps a machine's vCPUs stopped. Dropping it restarts them, and blocks until the worker responds.
@@ -41,8 +42,11 @@ impl Service {
     /// Stops the vCPUs of a running machine for a moment.
     ///
     /// # Errors
-    /// [`NodeError`] if the machine has ended or cannot be stopped.
+    /// [`NodeError`] if the machine has ended, is in a transition, or cannot be stopped.
     pub fn interrupt(&self, guard: &MachineGuard) -> Result<Interruption, NodeError> {
+        // After an abandoned pause or move, another node may run the machine. So it must not be restarted here.
+        transition(self.machines.running(guard.id())?.lifecycle, Step::Pause)?;
+
         let interruption = Interruption { machines: Arc::clone(&self.machines), guard: guard.clone() };
         self.engine.interrupt(guard.id())?;
         Ok(interruption)
