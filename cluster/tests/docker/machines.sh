@@ -6,7 +6,7 @@ state() { docker inspect -f '{{.State.Status}}' "$1"; }
 writers() { farfork volume ls --output json | grep -c '"machine"' || true; }
 
 # The container has a volume, as it would from an image's VOLUME.
-docker run -d --name web --init -v /data box sh -c 'echo start >>/data/starts; echo up; exec sleep 999'
+docker run -d --name web --init -v /data -v "$PWD/host:/host" box sh -c 'echo start >>/data/starts; echo up; exec sleep 999'
 web=$(machine web)
 test "$(docker inspect -f '{{.State.Pid}}' web)" -gt 4194304
 docker top web -o pid | awk 'NR > 1 && $1 <= 4194304 { exit 1 }'
@@ -44,7 +44,8 @@ test "$(state web) $(writers)" = 'exited 0'
 # A rollback brings a stopped container back.
 farfork rollback "$web"
 until state web | grep running; do sleep 0.1; done
-docker exec web grep start /data/starts
+docker exec web cp /data/starts /host
+grep start host/starts
 farfork pause "$web"
 docker stop web
 test "$(docker inspect -f '{{.State.Status}} {{.State.ExitCode}}' web)" = 'exited 143'
@@ -53,7 +54,8 @@ test "$(docker inspect -f '{{.State.Status}} {{.State.ExitCode}}' web)" = 'exite
 docker start web
 docker exec web sh -c 'echo kept >/data/file'
 farfork rm "$web"
-test "$(docker wait web)" = 137
+until state web | grep exited; do sleep 0.1; done
+test "$(docker inspect -f '{{.State.ExitCode}}' web)" = 137
 docker start web
 test "$(docker exec web cat /data/file)" = kept
 
@@ -63,4 +65,9 @@ docker start second 2>&1 | grep 'stop the container web'
 docker exec web sync
 test "$(docker cp second:/data/file - | tar -xO)" = kept
 docker rm -fv second web
+
+# An empty volume gets the image's files even for a reader.
+docker volume create empty
+docker run --rm -v empty:/etc:ro box test -s /etc/passwd
+docker volume rm empty
 test "$(docker volume ls -q)" = ''

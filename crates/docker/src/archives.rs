@@ -188,11 +188,18 @@ fn delete_unchanged(path: &Path, expected: &blake3::Hash) -> io::Result<()> {
     }
 }
 
+/// The outcome of [`unpack_changes`].
+pub(crate) struct Unpacked {
+    /// The archive's index, without the entries that could not be written.
+    pub(crate) index: Index,
+    /// The first failure. It does not keep the other entries from being copied.
+    pub(crate) failure: Option<io::Error>,
+}
+
 /// Writes what differs from `old` in a guest's archive of one file or directory to `to`, and nothing outside it. If it `deletes`,
-/// files that the archive lacks are deleted unless the host has changed them. `to` has no symbolic links. Returns the archive's
-/// index.
-pub(crate) fn unpack_changes(archive: &File, old: &Index, to: &Path, deletes: bool) -> Result<Index> {
-    let new = index(archive)?;
+/// files that the archive lacks are deleted unless the host has changed them. `to` has no symbolic links.
+pub(crate) fn unpack_changes(archive: &File, old: &Index, to: &Path, deletes: bool) -> Result<Unpacked> {
+    let mut new = index(archive)?;
     let mut failure = None;
 
     // The content of a directory comes before the directory.
@@ -209,7 +216,7 @@ pub(crate) fn unpack_changes(archive: &File, old: &Index, to: &Path, deletes: bo
     let is_wanted = |path: &Path| changed.contains(path) && path.as_os_str().is_empty() == file.is_some();
     let changes = with_root(archive, root, is_wanted)?;
 
-    // Directories come last, since they may be read-only. One entry that fails does not keep the others from being copied.
+    // Directories come last, since they may be read-only.
     for is_directory in [false, true] {
         for_each(&changes, |path, entry| {
             let kind = entry.header().entry_type();
@@ -220,11 +227,14 @@ pub(crate) fn unpack_changes(archive: &File, old: &Index, to: &Path, deletes: bo
                 }
                 () => Err(io::Error::other(format!("{} is of a type that is not copied back", path.display()))),
             };
-            failure = failure.take().or(unpacked.err());
+            if let Err(error) = unpacked {
+                new.remove(if file.is_some() { Path::new("") } else { &path });
+                failure.get_or_insert(error);
+            }
             Ok(())
         })?;
     }
-    failure.map_or(Ok(new), |error| Err(error.into()))
+    Ok(Unpacked { index: new, failure })
 }
 
 #[cfg(test)]
@@ -291,6 +301,20 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn only_the_entry_that_has_failed_is_copied_again() {
+        let host = tempfile::tempdir().unwrap();
+        fs::create_dir_all(host.path().join("blocked/inner")).unwrap();
+        let guest = archive(&[("0/", ""), ("0/blocked", "a"), ("0/copied", "a")]);
+        let first = unpack_changes(&guest, &Index::new(), host.path(), false).unwrap();
+        assert!(first.failure.is_some());
+
+        fs::remove_dir_all(host.path().join("blocked")).unwrap();
+        fs::write(host.path().join("copied"), "edited").unwrap();
+        assert!(unpack_changes(&guest, &first.index, host.path(), false).unwrap().failure.is_none());
+        assert_eq!(["blocked", "copied"].map(|name| fs::read_to_string(host.path().join(name)).unwrap()), ["a", "edited"]);
+    }
+
+    #[test]
     fn a_guest_writes_nothing_outside_the_destination() {
         let host = tempfile::tempdir().unwrap();
         let (directory, file) = (host.path().join("directory"), host.path().join("file"));
@@ -303,7 +327,8 @@ pub(crate) mod tests {
             (&file, &[("0", "->/etc")]),
             (&file, &[("0/", ""), ("0/escaped", "x")]),
         ] {
-            unpack_changes(&archive(entries), &Index::new(), to, true).unwrap_err();
+            let unpacked = unpack_changes(&archive(entries), &Index::new(), to, true);
+            assert!(!unpacked.is_ok_and(|unpacked| unpacked.failure.is_none()), "{entries:?}");
         }
         assert_eq!((fs::read_dir(host.path()).unwrap().count(), fs::read_to_string(&file).unwrap().as_str()), (2, "kept"));
     }

@@ -44,6 +44,9 @@ pub(crate) struct Container {
     /// Whether its program is PID 1 of its own namespace.
     #[serde(default)]
     pub(crate) is_pid_1: bool,
+    /// Whether its machine has its volumes only while it needs them. With an earlier agent, it has them from its fork on.
+    #[serde(default)]
+    pub(crate) attaches_volumes: bool,
     /// Number of bytes by which its runs have filled its disk.
     #[serde(default)]
     pub(crate) written_bytes: u64,

@@ -74,6 +74,8 @@ pub(crate) struct Bind {
     pub(crate) source: PathBuf,
     /// The files as they were last copied, if the mount is writable and may have changes that the host lacks.
     pub(crate) copied: Mutex<Option<Copied>>,
+    /// The files as they were copied back after the last run, which a rollback may continue.
+    pub(crate) finished: Mutex<Option<Copied>>,
 }
 
 #[derive(Clone)]

@@ -39,8 +39,7 @@ pub(crate) async fn connect(client: &Client, machine: &str) -> Result<Guest> {
 /// Sends a request, and returns the first response.
 pub(crate) async fn ask(guest: &mut Guest, request: ToAgent) -> Result<FromAgent> {
     guest.request(&request).await?;
-    let response = tokio::time::timeout(TIMEOUT, guest.receiver.receive()).await;
-    Ok(response.map_err(|_| silent())??)
+    in_time(guest.receiver.receive()).await
 }
 
 pub(crate) async fn ask_workload(guest: &mut Guest, request: WorkloadRequest) -> Result<FromAgent> {
@@ -49,8 +48,7 @@ pub(crate) async fn ask_workload(guest: &mut Guest, request: WorkloadRequest) ->
 
 /// Returns whether the agent has namespaces, restarts and health checks, and can detach volumes.
 pub(crate) async fn is_current(guest: &mut Guest) -> Result<bool> {
-    let revision = tokio::time::timeout(TIMEOUT, guest.revision()).await.map_err(|_| silent())??;
-    Ok(revision >= REVISION_CONTAINERS)
+    Ok(in_time(guest.revision()).await? >= REVISION_CONTAINERS)
 }
 
 /// Returns the error for a feature that an earlier agent lacks.
@@ -58,8 +56,10 @@ pub(crate) fn too_old(feature: &str) -> Error {
     Error::unsupported(format!("{feature} in a container from an earlier release; update the nodes, and create it again"))
 }
 
-fn silent() -> Error {
-    Error::failed("the container's machine does not respond")
+/// Limits the time of a step that the agent takes at once.
+pub(crate) async fn in_time<T>(step: impl Future<Output = std::result::Result<T, GuestError>>) -> Result<T> {
+    let outcome = tokio::time::timeout(TIMEOUT, step).await;
+    Ok(outcome.map_err(|_| Error::failed("the container's machine does not respond"))??)
 }
 
 pub(crate) async fn tell(guest: &mut Guest, which: ProgramSelector, what: ProgramAction) -> Result<()> {
@@ -100,10 +100,10 @@ pub(crate) async fn unpack(guest: &mut Guest, directory: &str, owner: Option<Str
     let Guest { sender, receiver } = guest;
     let sending = async {
         while let count @ 1.. = archive.read(&mut piece).await? {
-            sender.send(&ToAgent::Data(piece[..count].to_vec())).await?;
+            in_time(sender.send(&ToAgent::Data(piece[..count].to_vec()))).await?;
         }
-        sender.send(&ToAgent::DataEnd).await?;
-        std::future::pending::<Result<()>>().await
+        in_time(sender.send(&ToAgent::DataEnd)).await?;
+        in_time(std::future::pending()).await
     };
     // The agent may report a failure before it has read everything.
     tokio::select! {
@@ -115,7 +115,7 @@ pub(crate) async fn unpack(guest: &mut Guest, directory: &str, owner: Option<Str
 
 /// Receives the next piece of an archive, or `None` at its end.
 pub(crate) async fn next_piece(guest: &mut Guest) -> Result<Option<Vec<u8>>> {
-    match guest.receiver.receive().await? {
+    match in_time(guest.receiver.receive()).await? {
         FromAgent::Data(piece) => Ok(Some(piece)),
         FromAgent::Done => Ok(None),
         _ => Err(unexpected()),

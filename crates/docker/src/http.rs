@@ -13,7 +13,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper::{Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Map, Value};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 
@@ -78,8 +78,19 @@ impl Call {
         let reading = tokio::time::timeout(READ_TIMEOUT, Limited::new(self.request.body_mut(), JSON_BYTES_MAX).collect());
         let invalid = || Error::invalid(format!("the body is incomplete, or larger than {JSON_BYTES_MAX} bytes"));
         let bytes = reading.await.map_err(|_| invalid())?.map_err(|_| invalid())?.to_bytes();
-        let parsed = if bytes.is_empty() { Ok(None) } else { serde_json::from_slice(&bytes) };
-        Ok(parsed.map_err(|error| Error::invalid(format!("invalid JSON: {:.200}", error.to_string())))?.unwrap_or_default())
+        let malformed = |error: serde_json::Error| Error::invalid(format!("invalid JSON: {:.200}", error.to_string()));
+        let fields: Option<Map<String, Value>> =
+            if bytes.is_empty() { None } else { serde_json::from_slice(&bytes).map_err(malformed)? };
+        let Some(fields) = fields else { return Ok(T::default()) };
+
+        // Docker ignores the case of keys, and its SDK for Python sends `detachKeys`.
+        let capitalized = |(mut key, value): (String, Value)| {
+            if let Some(first) = key.get_mut(..1) {
+                first.make_ascii_uppercase();
+            }
+            (key, value)
+        };
+        serde_json::from_value(fields.into_iter().map(capitalized).collect::<Map<_, _>>().into()).map_err(malformed)
     }
 
     /// Saves a body that is a tar archive to a temporary file, and decompresses it.

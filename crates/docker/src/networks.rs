@@ -137,9 +137,12 @@ pub(crate) async fn create(engine: &Engine, mut call: Call) -> Result<Response> 
     if let Some(driver) = request.driver.filter(|driver| !["", "bridge"].contains(&driver.as_str())) {
         return Err(Error::unsupported(format!("the network driver {driver:.80}")));
     }
-    let has_options = request.options.is_some_and(|options| !options.is_empty())
-        || request.ipam.and_then(|ipam| ipam.config).is_some_and(|subnets| !subnets.is_empty())
-        || request.enable_ipv6 == Some(true);
+    let addresses = request.ipam.unwrap_or_default();
+    let others = json!([request.options, addresses.config, addresses.options, request.config_from, request.config_only]);
+    let has_options = others.as_array().is_some_and(|values| !values.iter().all(http::is_empty))
+        || addresses.driver.is_some_and(|driver| !["", "default"].contains(&driver.as_str()))
+        || request.enable_ipv6 == Some(true)
+        || request.enable_ipv4 == Some(false);
 
     let network = Network {
         id: new_id(),

@@ -131,22 +131,21 @@ pub(crate) async fn usage(engine: &Engine, containers: &[Stored<Container>]) -> 
     Ok(all(engine).await?.iter().map(describe).collect())
 }
 
-/// Creates an empty volume, unless it exists. Returns whether it is new.
-pub(crate) async fn ensure(engine: &Engine, name: &str, mut labels: Labels, is_anonymous: bool) -> Result<bool> {
+/// Creates an empty volume, unless it exists.
+pub(crate) async fn ensure(engine: &Engine, name: &str, mut labels: Labels, is_anonymous: bool) -> Result<()> {
     let own_name = docker_name(name);
     if !is_anonymous && all(engine).await?.iter().any(|volume| volume.name == name) {
-        return Ok(false);
+        return Ok(());
     }
 
     let (_, archive) = mpsc::channel(1);
     let query = CreateVolumeQuery { size_bytes: None };
     let created = engine.client.create_volume(&own_name, query, archive).await.map_err(Error::from);
-    let is_new = created.is_ok();
     let id = match created {
         Err(error) if error.is(ErrorCode::NameTaken) => match find(engine, &own_name).await {
             // Its creator has not recorded Docker's name yet, or was killed before that.
             Ok(unnamed) if own_name != name => unnamed.stored.id,
-            _ => return Ok(false),
+            _ => return Ok(()),
         },
         created => created?.value.id,
     };
@@ -156,7 +155,7 @@ pub(crate) async fn ensure(engine: &Engine, name: &str, mut labels: Labels, is_a
     let old = engine.records.get::<VolumeLabels>(name).await?;
     engine.records.commit(vec![old.map_or_else(|| add(name, &record), |old| old.replace(&record))]).await?;
     engine.events.add("volume", "create", name, Labels::new());
-    Ok(is_new)
+    Ok(())
 }
 
 /// Removes a volume unless a container mounts it.

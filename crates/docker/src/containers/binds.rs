@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use agent::build::DISK_STAGING;
 use agent::protocol::FromAgent;
 use agent::protocol::workload::{Report, WorkloadRequest};
+use parking_lot::Mutex;
 
 use super::machine;
 use crate::archives;
@@ -39,7 +40,7 @@ pub(super) fn check(engine: &Engine, container: &Container) -> Result<BTreeMap<S
 
         let created = if source.exists() { Ok(()) } else { fs::create_dir_all(source) };
         let source = created.and_then(|()| source.canonicalize()).map_err(|error| failure("find", source, &error.into()))?;
-        binds.insert(mount.target.clone(), Bind { source, copied: parking_lot::Mutex::default() });
+        binds.insert(mount.target.clone(), Bind { source, copied: Mutex::default(), finished: Mutex::default() });
     }
     Ok(binds)
 }
@@ -69,7 +70,9 @@ pub(super) async fn copy_back(engine: &Engine, container: &Container, local: &Lo
         let mut guest = machine::connect(engine, container).await?;
         for (index, bind) in numbered(container, local) {
             copy_changes(engine, &mut guest, index, bind, None).await?;
-            *bind.copied.lock() = None;
+            if let Some(copied) = bind.copied.lock().take() {
+                *bind.finished.lock() = Some(copied);
+            }
         }
         Ok::<(), Error>(())
     };
@@ -106,6 +109,16 @@ pub(super) async fn copy_back_while_running(engine: &Engine, container: &Contain
     }
 }
 
+/// Goes on copying back the files of a container that runs again without a start, as after a rollback.
+pub(super) fn revive(local: &Local) {
+    for bind in local.binds.get().into_iter().flat_map(BTreeMap::values) {
+        let mut copied = bind.copied.lock();
+        if copied.is_none() {
+            *copied = bind.finished.lock().take().map(|finished| Copied { fingerprint: None, ..finished });
+        }
+    }
+}
+
 /// Notes that the guest's copies have no changes for the host.
 pub(super) fn forget(local: &Local) {
     for bind in local.binds.get().into_iter().flat_map(BTreeMap::values) {
@@ -136,10 +149,12 @@ async fn copy_changes(engine: &Engine, guest: &mut Guest, index: usize, bind: &B
     let to = bind.source.clone();
     let deletes = engine.settings.copies_deletions;
     let unpacked = blocking(move || archives::unpack_changes(&archive, &old.index, &to, deletes)).await;
+    let unpacked = unpacked.map_err(|error| failure("copy back", &bind.source, &error))?;
 
-    let index = unpacked.map_err(|error| failure("copy back", &bind.source, &error))?;
-    *bind.copied.lock() = Some(Copied { index, fingerprint });
-    Ok(())
+    // The files that have arrived are not written again, since the host may edit them.
+    let fingerprint = fingerprint.filter(|_| unpacked.failure.is_none());
+    *bind.copied.lock() = Some(Copied { index: unpacked.index, fingerprint });
+    unpacked.failure.map_or(Ok(()), |error| Err(failure("copy back", &bind.source, &error.into())))
 }
 
 fn staging(index: usize) -> String {

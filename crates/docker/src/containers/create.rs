@@ -13,10 +13,11 @@ use super::{binds, joins, machine, mounts, removal};
 use crate::container_record::{Container, Mount, MountKind, Named, Port, Run, Status, check_name, find, given, name_in_use};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
+use crate::filters::Labels;
 use crate::http::{self, Call, Response};
 use crate::images::record::{self as image_record, Image};
 use crate::records::{add, new_id};
-use crate::{images, networks, times, volumes};
+use crate::{guest, images, networks, times, volumes};
 
 /// Label of a machine with the ID of its container.
 const CONTAINER_LABEL: &str = "docker.container";
@@ -42,7 +43,7 @@ pub(crate) async fn create(engine: &Engine, mut call: Call) -> Result<Response> 
     let binds = binds::check(engine, &container)?;
     options.warnings.extend(joins::warnings(&container));
 
-    container.machine = fork(engine, &container, &image).await?;
+    options.warnings.extend(give_machine(engine, &mut container, &image).await?);
     let local = engine.local(&container.id);
     let lock = local.lock.lock().await;
     local.binds.get_or_init(|| binds);
@@ -69,6 +70,9 @@ async fn describe(engine: &Engine, id: String, name: String, image: &Image, opti
         let exposed = config.exposed_ports.iter().flatten().filter_map(|port| tcp_port(port));
         let more = exposed.filter(|guest| options.ports.iter().all(|port| port.guest != *guest));
         ports.extend(more.map(|guest| Port { guest, host: 0 }));
+
+        let others = config.exposed_ports.iter().flatten().filter(|port| tcp_port(port).is_none());
+        options.warnings.extend(others.map(|port| format!("farfork publishes only single TCP ports, and not {port:.40}")));
     }
 
     for source in host.volumes_from.iter().flatten() {
@@ -101,6 +105,7 @@ async fn describe(engine: &Engine, id: String, name: String, image: &Image, opti
         endpoints,
         address: None,
         is_reconnected: false,
+        attaches_volumes: true,
         written_bytes: 0,
         hosts: options.hosts.clone(),
         ports,
@@ -153,19 +158,45 @@ async fn register(engine: &Engine, container: &Container, options: &MountOptions
     machine::keep(engine, container).await?;
 
     // The record comes first, so that `volume prune` leaves these alone.
-    let mut unfilled = Vec::new();
     for mount in container.volumes() {
         let labels = options.labels.get(&mount.source).cloned().unwrap_or_default();
-        let is_new = volumes::ensure(engine, &mount.source, labels, mount.is_anonymous).await?;
-        if is_new && !mount.has_flag("nocopy") && (mount.is_read_only || !mount.is_anonymous) {
-            unfilled.push(mount.clone());
-        }
+        volumes::ensure(engine, &mount.source, labels, mount.is_anonymous).await?;
     }
-    mounts::fill(engine, container, &unfilled).await
+    mounts::fill(engine, container).await
 }
 
-/// Forks a machine for the container, and returns its ID. The machine ends unless [`machine::keep`] follows.
-pub(super) async fn fork(engine: &Engine, container: &Container, image: &Image) -> Result<String> {
+/// Forks a machine for the container, and returns warnings. The machine ends unless [`machine::keep`] follows.
+pub(super) async fn give_machine(engine: &Engine, container: &mut Container, image: &Image) -> Result<Vec<String>> {
+    container.attaches_volumes = true;
+    container.machine = fork(engine, container, image).await?;
+    if container.volumes().next().is_none() || can_attach(engine, container).await? {
+        return Ok(Vec::new());
+    }
+
+    machine::kill(engine, &container.machine).await?;
+    container.attaches_volumes = false;
+    let is_new = container.run.number == 0;
+    let dropped = container.mounts.extract_if(.., |mount| mount.is_anonymous && is_new);
+    let warn =
+        |mount: Mount| format!("{} is an ordinary directory until the nodes and their guest files are upgraded", mount.target);
+    let warnings = dropped.map(warn).collect();
+
+    for mount in container.volumes() {
+        volumes::ensure(engine, &mount.source, Labels::new(), false).await?;
+    }
+    container.machine = fork(engine, container, image).await?;
+    Ok(warnings)
+}
+
+/// Returns whether the agent and the node of a new machine can attach volumes.
+async fn can_attach(engine: &Engine, container: &Container) -> Result<bool> {
+    match mounts::release(engine, container).await {
+        Err(error) if error.is_of_earlier_node() => Ok(false),
+        _ => guest::is_current(&mut guest::connect(&engine.client, &container.machine).await?).await,
+    }
+}
+
+async fn fork(engine: &Engine, container: &Container, image: &Image) -> Result<String> {
     let mut is_online = false;
     for name in container.networks.keys() {
         is_online |= !networks::find(engine, name).await?.is_internal;
@@ -183,6 +214,7 @@ pub(super) async fn fork(engine: &Engine, container: &Container, image: &Image) 
         egress: is_online.then(Egress::default),
         rate_limits: RateLimits { cpu_millis: options::size(&container.host, container.size).1, ..RateLimits::default() },
         networks: joins::joins(container, false),
+        volumes: container.volumes().filter(|_| !container.attaches_volumes).map(mounts::volume_mount).collect(),
         ..Terms::default()
     };
     let from = ForkSource::Template(images::template_for(engine, image, container.size).await?);

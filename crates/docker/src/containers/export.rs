@@ -33,7 +33,7 @@ pub(crate) async fn export(engine: &Arc<Engine>, given: &str) -> Result<Response
 
 async fn send_archive(mut guest: Guest, sink: &Sink) -> Result<()> {
     guest.sender.send(&ToAgent::Build(BuildRequest::PackDisk)).await?;
-    while let Some(piece) = disk::next_piece(&mut guest).await? {
+    while let Some(piece) = guest::next_piece(&mut guest).await? {
         sink.send(piece).await?;
     }
     Ok(())

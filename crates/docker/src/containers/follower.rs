@@ -11,6 +11,7 @@ use agent::protocol::workload::{self, Report, WorkloadRequest};
 use agent::protocol::{FromAgent, ToAgent};
 use api::ErrorCode;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use super::{binds, earlier_agent, joins, machine, mounts, removal, state};
 use crate::container_record::{Container, Status, find};
@@ -25,6 +26,10 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 /// Time for which a request waits for a record to be brought up to date. After that, it gets the record as it is.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Limits on what a guest, which is not trusted, reports.
+const STATUSES_PER_SECOND_MAX: u32 = 50;
+const RUN_MAX: u64 = 1 << 48;
 
 /// Finds a container, and makes sure that its record is up to date.
 pub(super) async fn find_current(engine: &Arc<Engine>, given: &str) -> Result<Stored<Container>> {
@@ -201,7 +206,7 @@ impl Follower {
     async fn run(&self, mut connection: Option<(Stored<Container>, Guest)>) {
         let mut delay = RETRY_DELAY_MIN;
         while !self.is_replaced() {
-            let began = tokio::time::Instant::now();
+            let began = Instant::now();
             match self.connect_and_watch(connection.take()).await {
                 Ok(LinkState::Connecting) => self.set_state(LinkState::Connecting),
                 Ok(state) => return self.set_state(state),
@@ -306,10 +311,24 @@ impl Follower {
             engine.warn(&record.name, &failure);
             local.seen.send_modify(|seen| seen.error = Some(failure));
         }
+        if is_reachable && record.is_running() && record.run.number > local.seen.borrow().started {
+            self.take_up(record).await;
+        }
         if observe(engine, record, local) && removal::is_due(record, local) {
             tokio::spawn(removal::remove_automatically(Arc::clone(engine), record.value.clone()));
         }
         Ok(true)
+    }
+
+    /// Undoes [`Self::finish`] for a run that this socket has not started. A rollback may have brought the run back, or that step
+    /// may have come after another socket's start.
+    async fn take_up(&self, container: &Container) {
+        binds::revive(&self.local);
+        if container.address.is_some()
+            && let Err(error) = joins::join(&self.engine, container).await
+        {
+            self.engine.warn(&container.name, format!("its names may not resolve: {error}"));
+        }
     }
 
     /// Copies the files of a container that has stopped back, and releases its volumes and names.
@@ -351,12 +370,23 @@ impl Follower {
 
 async fn receive_statuses(mut guest: Guest, statuses: &mpsc::Sender<workload::Status>) -> Result<()> {
     guest.request(&ToAgent::Workload(WorkloadRequest::Watch)).await?;
+    let mut second = Instant::now();
+    let mut count = 0;
     loop {
-        let FromAgent::Workload(Report::Status(status)) = guest.receiver.receive().await? else {
-            return Err(guest::unexpected());
+        let status = match guest.receiver.receive().await? {
+            FromAgent::Workload(Report::Status(status)) if status.run <= RUN_MAX => status,
+            _ => return Err(guest::unexpected()),
         };
         if statuses.send(*status).await.is_err() {
             return Ok(());
+        }
+
+        // Each status may become an entry in the cluster's log.
+        count += 1;
+        if count == STATUSES_PER_SECOND_MAX {
+            tokio::time::sleep_until(second + Duration::from_secs(1)).await;
+            second = Instant::now();
+            count = 0;
         }
     }
 }

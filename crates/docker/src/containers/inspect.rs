@@ -55,7 +55,7 @@ pub(crate) async fn inspect(engine: &Arc<Engine>, name: &str) -> Result<Response
         "Id": container.id, "Name": format!("/{}", container.name), "Created": times::text(container.created_ns),
         "Path": command.first(), "Args": command.get(1..), "Image": format!("sha256:{}", container.image_id), "State": state,
         "Config": with_defaults(json!(container.config), config), "HostConfig": host, "Mounts": mounts(&container),
-        "NetworkSettings": {"Ports": ports, "Networks": networks(&container), "IPAddress": "", "Gateway": LOOPBACK},
+        "NetworkSettings": {"Ports": ports, "Networks": networks(&container), "IPAddress": "", "MacAddress": "", "Gateway": LOOPBACK},
         "Driver": "farfork", "Platform": "linux", "RestartCount": run.restarts, "SizeRw": container.written_bytes, "ExecIDs": null,
         "GraphDriver": {"Name": "farfork", "Data": {"Machine": container.machine}},
     })))

@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use api::ErrorCode;
 use api::rules::docker_name;
 use api::wire::{NetworkJoin, SetNetworksRequest};
+use hyper::StatusCode;
 
 use crate::container_record::{Container, find};
 use crate::engine::Engine;
@@ -107,10 +108,13 @@ pub(super) async fn hosts(engine: &Engine, container: &Container) -> Result<Vec<
     lines.extend(container.config.hostname.iter().filter(|name| is_dns_name(name)).map(|name| format!("{address}\t{name}")));
     for (network, endpoint) in &container.endpoints {
         for (name, alias) in endpoint.links.iter().filter_map(|link| link.split_once(':')) {
-            let other = find(engine, name).await?;
+            // Compose also links to containers that have never run.
+            let other = match find(engine, name).await {
+                Err(error) if error.status == StatusCode::NOT_FOUND => continue,
+                found => found?,
+            };
             if !names_on(&other, network).iter().any(|own| own == alias) {
-                let not_running = || Error::conflict(format!("Cannot link to a non running container: /{name} AS {alias}"));
-                lines.push(format!("{}\t{alias}", other.address.ok_or_else(not_running)?));
+                lines.extend(other.address.map(|address| format!("{address}\t{alias}")));
             }
         }
     }

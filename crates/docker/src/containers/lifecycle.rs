@@ -258,8 +258,16 @@ pub(crate) async fn remove(engine: &Arc<Engine>, given: &str, call: &Call) -> Re
         // It may have exited while no socket was following it.
         container = find_current(engine, given).await?;
     }
-    if is_forced && container.is_running() && engine.local(&container.id).has_files_to_copy_back() {
-        terminate(engine, &container, SIGKILL, KILL_INTERVAL).await?;
+    let has_files = container.is_running() && engine.local(&container.id).has_files_to_copy_back();
+    if is_forced
+        && has_files
+        && let Err(error) = terminate(engine, &container, SIGKILL, KILL_INTERVAL).await
+    {
+        // If only the copy has failed, `docker cp` can still fetch the files.
+        if !find(engine, &container.id).await?.is_running() {
+            return Err(error);
+        }
+        engine.warn(&container.name, format!("the latest changes in its bind mounts are lost: {error}"));
     }
     removal::destroy(engine, &container, is_forced, call.flag("v")).await.map(|()| http::done())
 }

@@ -50,26 +50,35 @@ pub(super) async fn mount_for_copy(
     attach(engine, container, &container.volumes().cloned().collect::<Vec<_>>(), true).await
 }
 
-/// Gives new volumes the files of the image, which other containers may need before this one starts.
-pub(super) async fn fill(engine: &Engine, container: &Container, mounts: &[Mount]) -> Result<()> {
-    let writable: Vec<Mount> = mounts.iter().map(|mount| Mount { is_read_only: false, ..mount.clone() }).collect();
+/// Gives empty volumes the files of the image, which other containers may need before this one starts.
+pub(super) async fn fill(engine: &Engine, container: &Container) -> Result<()> {
+    // Nothing else uses a writable anonymous volume before this container's start fills it.
+    let needed = container.volumes().filter(|mount| !mount.has_flag("nocopy") && (mount.is_read_only || !mount.is_anonymous));
+    let mut writable: Vec<Mount> = Vec::new();
+    for mount in needed {
+        if writable.iter().all(|other| other.source != mount.source) {
+            writable.push(Mount { is_read_only: false, ..mount.clone() });
+        }
+    }
 
-    // An agent that cannot detach a volume fills it at the start.
-    if !writable.is_empty() && guest::is_current(&mut machine::connect(engine, container).await?).await? {
+    if !writable.is_empty() {
         attach(engine, container, &writable, true).await?;
         release(engine, container).await?;
     }
     Ok(())
 }
 
-/// Detaches a container's volumes. The agent refuses that while the program runs. An earlier agent keeps its volumes.
+/// Detaches a container's volumes. The agent refuses that while the program runs.
 pub(super) async fn release(engine: &Engine, container: &Container) -> Result<()> {
-    if has(container, MountKind::Volume)
-        && guest::is_current(&mut guest::connect(&engine.client, &container.machine).await?).await?
-    {
+    if container.attaches_volumes && has(container, MountKind::Volume) {
         engine.client.detach_volumes(&container.machine, &DetachVolumesRequest { paths: Vec::new() }).await?;
     }
     Ok(())
+}
+
+pub(super) fn volume_mount(mount: &Mount) -> VolumeMount {
+    let mode = if mount.is_read_only { VolumeMode::Ro } else { VolumeMode::Rw };
+    VolumeMount { name: docker_name(&mount.source), path: mount.target.clone(), mode }
 }
 
 async fn mount_all(
@@ -107,14 +116,13 @@ async fn mount_all(
 }
 
 async fn attach(engine: &Engine, container: &Container, mounts: &[Mount], may_only_read: bool) -> Result<()> {
+    if !container.attaches_volumes {
+        return Ok(());
+    }
+
     for batch in mounts.chunk_by(|one, other| one.has_flag("nocopy") == other.has_flag("nocopy")) {
-        let volume = |mount: &Mount| VolumeMount {
-            name: docker_name(&mount.source),
-            path: mount.target.clone(),
-            mode: if mount.is_read_only { VolumeMode::Ro } else { VolumeMode::Rw },
-        };
         let mut request =
-            AttachVolumesRequest { volumes: batch.iter().map(volume).collect(), fill: !batch[0].has_flag("nocopy") };
+            AttachVolumesRequest { volumes: batch.iter().map(volume_mount).collect(), fill: !batch[0].has_flag("nocopy") };
 
         let began = Instant::now();
         while let Err(error) = engine.client.attach_volumes(&container.machine, &request).await.map_err(Error::from) {
@@ -138,27 +146,31 @@ async fn attach(engine: &Engine, container: &Container, mounts: &[Mount], may_on
 async fn take_from_writer(engine: &Engine, container: &Container, mount: &Mount) -> Result<()> {
     let name = &mount.source;
     let writer = volumes::writer(engine, name).await?;
-    let Some(machine) = writer.filter(|machine| *machine != container.machine) else { return Ok(()) };
-    let in_use = |remedy: String| Error {
-        code: Some(ErrorCode::VolumeInUse),
-        ..Error::unsupported(format!("two running writers of one volume: {remedy}, or mount {name} with :ro"))
-    };
+    let Some(machine) = writer.as_ref().filter(|machine| **machine != container.machine) else { return Ok(()) };
 
     let containers = engine.records.list::<Container>("").await?;
-    let Some(other) = containers.iter().find(|other| other.machine == machine) else {
-        return Err(in_use(format!("remove the machine {machine}")));
+    let remedy = match containers.iter().find(|other| other.machine == *machine) {
+        None => format!("remove the machine {machine}"),
+        Some(other) if !other.attaches_volumes => {
+            format!("remove the container {}, which is from an earlier release", other.name)
+        }
+        Some(other) => {
+            // A request of this socket may be about to release the volume, and to wait for this container's lock.
+            let local = engine.local(&other.id);
+            let Ok(_lock) = local.lock.try_lock() else { return Ok(()) };
+            if machine::connect(engine, other).await.is_ok() && release(engine, other).await.is_ok() {
+                return Ok(());
+            }
+            format!("stop the container {}", other.name)
+        }
     };
 
-    // A request of this socket may be about to release the volume, and to wait for this container's lock.
-    let local = engine.local(&other.id);
-    let Ok(_lock) = local.lock.try_lock() else { return Ok(()) };
-    let stop_it = || in_use(format!("stop the container {}", other.name));
-    let mut guest =
-        machine::connect(engine, other).await.map_err(|error| if other.is_running() { stop_it() } else { error })?;
-    if !guest::is_current(&mut guest).await? {
-        return Err(in_use(format!("remove the container {}, which is from an earlier release", other.name)));
+    // The writer may have been removed meanwhile.
+    if volumes::writer(engine, name).await? != writer {
+        return Ok(());
     }
-    release(engine, other).await.map_err(|_| stop_it())
+    let refusal = Error::unsupported(format!("two running writers of one volume: {remedy}, or mount {name} with :ro"));
+    Err(Error { code: Some(ErrorCode::VolumeInUse), ..refusal })
 }
 
 fn has(container: &Container, kind: MountKind) -> bool {

@@ -198,9 +198,8 @@ pub(crate) fn endpoint(settings: EndpointSettings, warnings: &mut Vec<String>) -
     if is_set(&settings.ipam_config) || is_set(&settings.mac_address) {
         return Err(Error::unsupported("fixed addresses of containers; use their names"));
     }
-    if is_set(&settings.driver_opts) {
-        warnings.push(ignored("DriverOpts"));
-    }
+    warnings.extend(is_set(&settings.driver_opts).then(|| ignored("DriverOpts")));
+    warnings.extend(is_set(&settings.gw_priority).then(|| ignored("GwPriority")));
 
     let aliases = settings.aliases.unwrap_or_default();
     aliases.iter().try_for_each(|alias| check_name("host", alias))?;

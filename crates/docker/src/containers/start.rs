@@ -8,7 +8,7 @@ use hyper::StatusCode;
 
 use super::{binds, create, follower, health, joins, machine, mounts, ports, removal, state};
 use crate::container_record::{Container, MountKind, Status, find, no_such, terminal_size};
-use crate::engine::{Engine, Local};
+use crate::engine::{Engine, LinkState, Local};
 use crate::error::{Error, Result};
 use crate::guest::{self, Guest};
 use crate::http::{self, Response};
@@ -73,7 +73,7 @@ async fn run(engine: &Arc<Engine>, mut stored: Stored<Container>, local: &Local)
         }
         connected => connected?,
     };
-    let revision = guest.revision().await?;
+    let revision = guest::in_time(guest.revision()).await?;
     if revision < REVISION_WORKLOAD {
         return Err(Error::failed(
             "the image was booted with the guest files of an earlier farfork; update them, and pull it again",
@@ -123,14 +123,22 @@ async fn replace_machine(engine: &Engine, stored: Stored<Container>, local: &Loc
     let missing =
         || Error::failed(format!("the machine of container {} has ended, and its image has been removed", stored.name));
     let image = engine.records.get::<Image>(&stored.image_id).await?.ok_or_else(missing)?;
-    let machine = create::fork(engine, &stored, &image).await?;
+    let mut new = stored.value.clone();
+    for warning in create::give_machine(engine, &mut new, &image).await? {
+        engine.warn(&new.name, warning);
+    }
 
+    let machine = new.machine.clone();
     let replace = |record: &mut Container| {
-        let is_current = record.machine == stored.machine;
+        if record.machine != stored.machine {
+            return false;
+        }
         record.machine.clone_from(&machine);
+        record.mounts.clone_from(&new.mounts);
+        record.attaches_volumes = new.attaches_volumes;
         record.address = None;
         record.is_saved = false;
-        is_current
+        true
     };
     let record = engine.records.update(&stored.id, replace).await?.ok_or_else(|| no_such(&stored.id))?;
     if record.machine != machine {
@@ -141,6 +149,7 @@ async fn replace_machine(engine: &Engine, stored: Stored<Container>, local: &Loc
 
     machine::keep(engine, &record).await?;
     binds::forget(local);
+    local.link.send_modify(|link| link.state = LinkState::Absent);
     engine
         .warn(&record.name, "its machine had ended, so it starts with its image's files and its volumes, and without its log");
     Ok(record)

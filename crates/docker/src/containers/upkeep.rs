@@ -9,7 +9,7 @@ use std::time::Duration;
 use api::ErrorCode;
 use futures_util::StreamExt;
 
-use super::{connect, follower, joins, mounts, ports, removal};
+use super::{connect, follower, joins, machine, mounts, ports, removal};
 use crate::container_record::Container;
 use crate::engine::{Engine, LinkState, Local};
 use crate::error::{Error, Result};
@@ -113,7 +113,10 @@ async fn save(engine: &Engine, id: &str, local: &Local) -> Result<()> {
     let record = engine.records.update(id, saved).await?;
     if let Some(record) = record.filter(|record| record.run.number != container.run.number) {
         // Another socket has started the container meanwhile.
-        super::machine::wake(engine, &record).await?;
+        machine::wake(engine, &record).await?;
+        if record.is_running() {
+            joins::join(engine, &record).await?;
+        }
     }
     Ok(())
 }

@@ -1,7 +1,6 @@
 //! Reads all files of an image or a container, through the agent of a machine.
 
 use std::fs::File;
-use std::time::Duration;
 
 use agent::build::BuildRequest;
 use agent::protocol::ToAgent;
@@ -19,7 +18,6 @@ use crate::guest::{self, Guest};
 const FORK_LIFETIME_MS: u64 = 7_200_000;
 /// Time for which that fork waits if the cluster is full or a quota is reached.
 const CAPACITY_TIMEOUT_MS: u64 = 30_000;
-const PIECE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Saves the response to `PackDisk` or `ListDisk` in a new fork of an image. If this is cancelled, the fork's lifetime ends it.
 pub(crate) async fn of_image(engine: &Engine, image: &Image, request: BuildRequest, bytes_max: u64) -> Result<File> {
@@ -51,7 +49,7 @@ pub(crate) async fn download(guest: &mut Guest, request: BuildRequest, bytes_max
 
     let mut file = tokio::io::BufWriter::with_capacity(1 << 20, tokio::fs::File::from_std(tempfile::tempfile()?));
     let mut bytes = 0;
-    while let Some(piece) = next_piece(guest).await? {
+    while let Some(piece) = guest::next_piece(guest).await? {
         bytes += piece.len() as u64;
         if bytes > bytes_max {
             let message = format!("the files, or their list, are larger than {} MiB", bytes_max >> 20);
@@ -62,10 +60,4 @@ pub(crate) async fn download(guest: &mut Guest, request: BuildRequest, bytes_max
 
     file.flush().await?;
     Ok(file.into_inner().into_std().await)
-}
-
-/// Receives the next piece of the response, or `None` at its end.
-pub(crate) async fn next_piece(guest: &mut Guest) -> Result<Option<Vec<u8>>> {
-    let piece = tokio::time::timeout(PIECE_TIMEOUT, guest::next_piece(guest)).await;
-    piece.map_err(|_| Error::failed("the machine has stopped sending its files"))?
 }

@@ -19,7 +19,7 @@ use crate::times;
 
 /// Prefix of the names of all templates that images own, and of those that were not pulled.
 const OWN_PREFIX: &str = "docker.";
-const MADE_PREFIX: &str = "docker.image.";
+const MADE_PREFIX: &str = ClusterBuildRequest::MADE_PREFIX;
 /// Time for which a replaced template stays, for the requests that have just read its name.
 const REPLACED_DELAY: Duration = Duration::from_secs(2);
 const SOURCES_MAX: usize = 32;

@@ -22,7 +22,7 @@ use types::NodeId;
 
 use crate::inventory::Machines;
 use crate::moves::Moves;
-use crate::networks::{Networks, Unit, parse_name};
+use crate::networks::{Networks, Unit, parse_any_name};
 use crate::pause::Pauses;
 pub use copies::{Copies, CopyRequest};
 pub use snapshots::{GroupSnapshots, templates_of_snapshot};
@@ -61,7 +61,7 @@ impl Groups {
     /// # Errors
     /// Fails if no member runs or was paused with a group, or as [`Pauses::resume`].
     pub async fn resume(&self, caller: &Caller, given: &str, request: ResumeGroupRequest) -> Result<Group, OperationError> {
-        let network = parse_name(caller, given)?;
+        let network = parse_any_name(caller, given)?;
         let request = ResumeRequest { on: request.on, ..ResumeRequest::default() };
         for id in self.networks.paused_groups(&network).await? {
             Box::pin(self.pauses.resume(id, &request)).await?;
@@ -91,7 +91,7 @@ impl Groups {
     /// # Errors
     /// Fails if the network is not found, a node does not respond, or a machine remains.
     pub async fn kill(self: &Arc<Self>, caller: &Caller, given: &str) -> Result<Group, OperationError> {
-        let network = parse_name(caller, given)?;
+        let network = parse_any_name(caller, given)?;
         let this = Arc::clone(self);
         let caller = caller.clone();
         run_to_completion(async move { this.kill_connected(&caller, &network).await }).await

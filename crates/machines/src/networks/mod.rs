@@ -482,6 +482,12 @@ pub(crate) fn parse_name(caller: &Caller, given: &str) -> Result<NetworkName, Op
     Ok(name)
 }
 
+/// Like [`parse_name`], but also accepts the name that a network has in the Docker API, which may be longer and have capitals.
+pub(crate) fn parse_any_name(caller: &Caller, given: &str) -> Result<NetworkName, OperationError> {
+    let is_dockers = !given.is_empty() && given.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
+    if is_dockers { parse_name(caller, &api::rules::docker_name(given)) } else { parse_name(caller, given) }
+}
+
 /// Older nodes cannot read the records of paused members.
 pub(crate) fn check_upgraded(state: &State) -> Result<(), ClusterError> {
     check_format(state, WITH_KEY_REMOVAL, "private networks")

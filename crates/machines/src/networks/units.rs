@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use types::{MachineId, NodeId};
 
 use super::survey::{self, Member, NetworkRequest, Purpose, Reservation};
-use super::{HOLD_POLL_INTERVAL, HOLD_TIMEOUT, Networks, contended, find, parse_name};
+use super::{HOLD_POLL_INTERVAL, HOLD_TIMEOUT, Networks, contended, find, parse_any_name};
 
 /// Maximum number of members of a group that is copied, paused or moved.
 const GROUP_MAX: usize = 256;
@@ -85,7 +85,7 @@ impl Networks {
     /// # Errors
     /// Fails if the name is invalid, or outside a cluster.
     pub async fn node_of_group(&self, caller: &Caller, given: &str) -> Result<Option<NodeId>, OperationError> {
-        let network = parse_name(caller, given)?;
+        let network = parse_any_name(caller, given)?;
         if self.runs_here(&network) {
             return Ok(None);
         }
@@ -97,7 +97,7 @@ impl Networks {
 
     /// Returns a caller's network, if its members run on this node. Otherwise the error says where they are.
     pub(crate) async fn group_here(&self, caller: &Caller, given: &str) -> Result<NetworkName, OperationError> {
-        let network = parse_name(caller, given)?;
+        let network = parse_any_name(caller, given)?;
         if self.runs_here(&network) {
             return Ok(network);
         }
