@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use crate::container_record::Container;
 use crate::events::Events;
 use crate::records::{Records, new_id};
 
@@ -59,6 +60,8 @@ pub(crate) struct Local {
     /// Each receiver is a request that uses the machine, which is neither paused nor removed automatically meanwhile.
     pub(crate) users: watch::Sender<()>,
     pub(crate) link: watch::Sender<Link>,
+    /// The record as this socket has created it.
+    pub(crate) created: Mutex<Option<Container>>,
     /// The latest results of its health check. The record changes only with its health.
     pub(crate) health: Mutex<Option<Health>>,
     /// Time at which a request last used the machine.

@@ -17,11 +17,13 @@ pub(crate) struct Error {
     pub(crate) code: Option<ErrorCode>,
     /// The errno, if the error is a guest's.
     pub(crate) errno: Option<i32>,
+    /// Whether the connection to a guest has ended, as it does when its machine moves.
+    pub(crate) is_disconnected: bool,
 }
 
 impl Error {
     pub(crate) fn new(status: StatusCode, message: impl Into<String>) -> Self {
-        Self { status, message: message.into(), code: None, errno: None }
+        Self { status, message: message.into(), code: None, errno: None, is_disconnected: false }
     }
 
     pub(crate) fn invalid(message: impl Into<String>) -> Self {
@@ -80,7 +82,7 @@ impl From<GuestError> for Error {
     fn from(error: GuestError) -> Self {
         match error {
             GuestError::Failed(failed) => Self { errno: Some(failed.errno), ..Self::failed(failed.message) },
-            other => Self::failed(other.to_string()),
+            other => Self { is_disconnected: matches!(other, GuestError::Gone), ..Self::failed(other.to_string()) },
         }
     }
 }

@@ -49,6 +49,12 @@ pub(crate) fn add<T: Record>(key: &str, value: &T) -> RecordChange {
     }
 }
 
+/// Returns the change that removes a record, which must have this value.
+pub(crate) fn remove<T: Record>(key: &str, value: &T) -> RecordChange {
+    let RecordChange { key, new, .. } = add(key, value);
+    RecordChange { key, old: new, new: None }
+}
+
 /// The closing dollar sign, which no key contains, makes a whole key the prefix of only itself.
 fn path<T: Record>(key: &str) -> String {
     format!("docker/1/{}/{key}$", T::KIND)

@@ -9,7 +9,7 @@ use hyper::StatusCode;
 use serde_json::json;
 
 use super::options::{self, MountOptions, Options, tcp_port};
-use super::{binds, joins, machine, mounts, removal};
+use super::{binds, follower, joins, machine, mounts, removal};
 use crate::container_record::{Container, Mount, MountKind, Named, Port, Run, Status, check_name, find, given, name_in_use};
 use crate::engine::Engine;
 use crate::error::{Error, Result};
@@ -55,6 +55,7 @@ pub(crate) async fn create(engine: &Engine, mut call: Call) -> Result<Response> 
         return Err(error);
     }
 
+    follower::note_created(engine, &container);
     container.report(engine, "create", &[]);
     Ok(http::json(StatusCode::CREATED, &json!({"Id": container.id, "Warnings": options.warnings})))
 }

@@ -10,7 +10,6 @@ use crate::engine::Engine;
 use crate::error::Result;
 use crate::guest::{self, Guest};
 use crate::http::{self, Response, Sink, TAR};
-use crate::images::disk;
 
 pub(crate) async fn export(engine: &Arc<Engine>, given: &str) -> Result<Response> {
     let container = follower::find_current(engine, given).await?;

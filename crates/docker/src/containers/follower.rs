@@ -27,6 +27,8 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 /// Time for which a request waits for a record to be brought up to date. After that, it gets the record as it is.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Time after `create` for which the record is taken to be unchanged.
+const RECENT_NS: u64 = times::SECOND;
 /// Limits on what a guest, which is not trusted, reports.
 const STATUSES_PER_SECOND_MAX: u32 = 50;
 const RUN_MAX: u64 = 1 << 48;
@@ -45,6 +47,17 @@ pub(super) async fn find_current(engine: &Arc<Engine>, given: &str) -> Result<St
         return find(engine, &container.id).await;
     }
     Ok(container)
+}
+
+/// Like [`find_current`], for the requests that follow `create` in each `docker run`. They need no record that is read anew: they
+/// read it later, or wait for the first run in any case.
+pub(super) async fn find_for_run(engine: &Arc<Engine>, given: &str) -> Result<Container> {
+    let local = engine.locals.lock().get(given).cloned();
+    let created = local.filter(|local| local.seen.borrow().started == 0).and_then(|local| local.created.lock().clone());
+    match created.filter(|created| times::now() < created.used_ns + RECENT_NS) {
+        Some(created) => Ok(created),
+        None => Ok(find_current(engine, given).await?.value),
+    }
 }
 
 /// Lists the containers, and makes sure that their records are up to date.
@@ -96,10 +109,10 @@ pub(super) fn follow(engine: &Arc<Engine>, container: &Container, insists: bool)
     }
 }
 
-/// Follows a run that this socket has just started, on the connection that has started it. The caller holds the container's lock.
-pub(super) fn follow_started(engine: &Arc<Engine>, record: Stored<Container>, guest: Guest) {
+/// Follows a run that this socket has just started, on an idle connection if there is one. The caller holds the container's lock.
+pub(super) fn follow_started(engine: &Arc<Engine>, record: Stored<Container>, guest: Option<Guest>) {
     observe(engine, &record, &engine.local(&record.id));
-    spawn(engine, &record.id.clone(), Some((record, guest)));
+    spawn(engine, &record.id.clone(), guest.map(|guest| (record, guest)));
 }
 
 /// Starts a follower in place of any other.
@@ -124,6 +137,13 @@ async fn catch_up(locals: &[Arc<Local>]) {
         }
     };
     let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, waiting).await;
+}
+
+/// Takes note of a container that this socket has created.
+pub(super) fn note_created(engine: &Engine, container: &Container) {
+    let local = engine.local(&container.id);
+    note(engine, container, &local);
+    *local.created.lock() = Some(Container { used_ns: times::now(), ..container.clone() });
 }
 
 /// Takes note of a record, unless a follower does. That one copies files back before it lets requests see an exit.
@@ -315,7 +335,7 @@ impl Follower {
             self.take_up(record).await;
         }
         if observe(engine, record, local) && removal::is_due(record, local) {
-            tokio::spawn(removal::remove_automatically(Arc::clone(engine), record.value.clone()));
+            tokio::spawn(removal::remove_exited(Arc::clone(engine), record.clone(), None));
         }
         Ok(true)
     }

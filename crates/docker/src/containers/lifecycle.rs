@@ -217,7 +217,11 @@ pub(crate) async fn update(engine: &Arc<Engine>, given: &str, mut call: Call) ->
 }
 
 pub(crate) async fn wait(engine: &Arc<Engine>, given: &str, call: &Call) -> Result<Response> {
-    let container = find_current(engine, given).await?;
+    // Whether it runs now matters only to the default condition.
+    let container = match call.value("condition") {
+        None | Some("not-running") => find_current(engine, given).await?.value,
+        Some(_) => follower::find_for_run(engine, given).await?,
+    };
     let local = engine.local(&container.id);
     let number = container.run.number;
     let next_exit = number + u64::from(!container.has_program());

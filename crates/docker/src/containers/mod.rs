@@ -32,6 +32,7 @@ mod mounts;
 pub(crate) mod options;
 mod ports;
 mod removal;
+mod short_run;
 pub(crate) mod start;
 mod state;
 pub(crate) mod stats;

@@ -10,7 +10,8 @@ use super::machine;
 use crate::container_record::{Container, MountKind, Named, Status};
 use crate::engine::{Engine, Local};
 use crate::error::{Error, Result};
-use crate::guest::{self, KILLED};
+use crate::guest::{self, Guest, KILLED};
+use crate::records::{self, Stored};
 use crate::volumes;
 
 /// Returns whether a container has stopped, and is to be removed automatically.
@@ -20,19 +21,37 @@ pub(super) fn is_due(container: &Container, local: &Local) -> bool {
     container.status == Status::Exited && container.host.auto_remove == Some(true) && !container.run.is_kept && !has_files
 }
 
+/// Removes a container that is to be removed automatically, unless it has been started again.
 pub(super) async fn remove_automatically(engine: Arc<Engine>, container: Container) {
-    // Attached clients get the rest of the output first, also those of other sockets.
     let local = engine.local(&container.id);
-    local.users.closed().await;
-    let draining = async {
-        let mut guest = guest::connect(&engine.client, &container.machine).await?;
-        guest.request(&ToAgent::Workload(WorkloadRequest::Drain)).await?;
-        Ok::<_, Error>(guest.receiver.receive().await?)
-    };
-    // A machine that cannot be asked has no clients.
-    let _ = draining.await;
-
+    wait_for_clients(&engine, &container, None).await;
     if let Err(error) = destroy(&engine, &container, false, true).await {
+        local.seen.send_modify(|seen| seen.error = Some(error.message));
+    }
+}
+
+/// Like [`remove_automatically`], for a container whose exit this socket has just seen. `guest` is an idle connection, if any.
+pub(super) async fn remove_exited(engine: Arc<Engine>, stored: Stored<Container>, guest: Option<Guest>) {
+    let local = engine.local(&stored.id);
+    wait_for_clients(&engine, &stored, guest).await;
+
+    let _lock = local.lock.lock().await;
+    let seen = local.seen.borrow().clone();
+    if seen.is_removed || seen.started > seen.stopped {
+        return;
+    }
+
+    // The machine powers off by itself if the kill fails, so the record need not outlast it. That of a writer reports lost writes.
+    let removing = async {
+        if stored.mounts.iter().any(|mount| !mount.is_read_only) {
+            return remove(&engine, &stored, Some(stored.clone()), true).await;
+        }
+        let (killed, removed) =
+            tokio::join!(machine::kill(&engine, &stored.machine), remove_records(&engine, Some(stored.clone())));
+        removed?;
+        conclude(&engine, &stored, true, killed.err()).await
+    };
+    if let Err(error) = removing.await {
         local.seen.send_modify(|seen| seen.error = Some(error.message));
     }
 }
@@ -45,8 +64,8 @@ pub(super) async fn destroy(engine: &Engine, container: &Container, is_forced: b
         return Ok(());
     }
 
-    let mut stored = engine.records.get::<Container>(&container.id).await?;
-    let container = stored.as_ref().map_or(container, |stored| &stored.value).clone();
+    let stored = engine.records.get::<Container>(&container.id).await?;
+    let container = stored.as_deref().unwrap_or(container).clone();
     if !is_forced && stored.is_some() && container.is_running() {
         return Err(Error::conflict(format!(
             "cannot remove container \"/{}\": container is {}: stop the container before removing or force remove",
@@ -54,26 +73,53 @@ pub(super) async fn destroy(engine: &Engine, container: &Container, is_forced: b
             container.state()
         )));
     }
+    remove(engine, &container, stored, with_volumes).await
+}
 
-    // The name is read meanwhile, since the removal is part of each `docker run --rm`.
-    let (killed, name) = tokio::join!(machine::kill(engine, &container.machine), engine.records.get::<Named>(&container.name));
-    let lost = match killed {
+/// Waits until attached clients have the rest of the output, also those of other sockets.
+async fn wait_for_clients(engine: &Engine, container: &Container, guest: Option<Guest>) {
+    engine.local(&container.id).users.closed().await;
+    let draining = async {
+        let mut guest = match guest {
+            Some(guest) => guest,
+            None => guest::connect(&engine.client, &container.machine).await?,
+        };
+        guest.request(&ToAgent::Workload(WorkloadRequest::Drain)).await?;
+        Ok::<_, Error>(guest.receiver.receive().await?)
+    };
+
+    // A machine that cannot be asked has no clients.
+    let _ = draining.await;
+}
+
+async fn remove(engine: &Engine, container: &Container, stored: Option<Stored<Container>>, with_volumes: bool) -> Result<()> {
+    let lost = match machine::kill(engine, &container.machine).await {
         // The machine has ended, but the last writes to a volume are lost.
         Err(error) if error.is(ErrorCode::OutputLost) => Some(error),
         killed => killed.map(|()| None)?,
     };
+    remove_records(engine, stored).await?;
+    conclude(engine, container, with_volumes, lost).await
+}
 
-    let mut name = name?;
-    while let Some(record) = &stored {
-        let own_name = name.filter(|named| named.0 == record.id).map(|named| named.remove());
-        if engine.records.commit([record.remove()].into_iter().chain(own_name).collect()).await? {
+async fn remove_records(engine: &Engine, mut stored: Option<Stored<Container>>) -> Result<()> {
+    let mut has_name = true;
+    while let Some(record) = stored {
+        let name = has_name.then(|| records::remove(&record.name, &Named(record.id.clone())));
+        if engine.records.commit([record.remove()].into_iter().chain(name).collect()).await? {
             break;
         }
 
-        stored = engine.records.get::<Container>(&container.id).await?;
-        name = engine.records.get::<Named>(&stored.as_deref().unwrap_or(&container).name).await?;
+        stored = engine.records.get::<Container>(&record.id).await?;
+        let name = &stored.as_ref().unwrap_or(&record).name;
+        has_name = engine.records.get::<Named>(name).await?.is_some_and(|named| named.0 == record.id);
     }
+    Ok(())
+}
 
+/// Removes the anonymous volumes of a container that is gone, if they are to go, and tells the waiting requests, also of a `failure`.
+async fn conclude(engine: &Engine, container: &Container, with_volumes: bool, failure: Option<Error>) -> Result<()> {
+    let local = engine.local(&container.id);
     if with_volumes {
         for mount in container.volumes().filter(|mount| mount.is_anonymous) {
             if let Err(error) = volumes::remove_if_unused(engine, &mount.source).await {
@@ -89,8 +135,8 @@ pub(super) async fn destroy(engine: &Engine, container: &Container, is_forced: b
             seen.exit_code = KILLED;
         });
     }
-    local.seen.send_modify(|seen| seen.error = lost.as_ref().map(|error| error.message.clone()));
+    local.seen.send_modify(|seen| seen.error = failure.as_ref().map(|error| error.message.clone()));
     container.report(engine, "destroy", &[]);
     engine.forget(&container.id);
-    lost.map_or(Ok(()), Err)
+    failure.map_or(Ok(()), Err)
 }

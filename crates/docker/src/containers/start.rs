@@ -6,7 +6,7 @@ use agent::protocol::workload::{self, Launch, REVISION_WORKLOAD, Report, Restart
 use agent::protocol::{Exec, FromAgent, REVISION_CONTAINERS};
 use hyper::StatusCode;
 
-use super::{binds, create, follower, health, joins, machine, mounts, ports, removal, state};
+use super::{binds, create, follower, health, joins, machine, mounts, ports, removal, short_run, state};
 use crate::container_record::{Container, MountKind, Status, find, no_such, terminal_size};
 use crate::engine::{Engine, LinkState, Local};
 use crate::error::{Error, Result};
@@ -19,8 +19,25 @@ use crate::times;
 /// Exit code of a container that could not be started for another reason than its program.
 const NOT_STARTED: i32 = 128;
 
+/// Counts the connections that a start has lost. This container or another may move the machine, to connect their networks.
+#[derive(Default)]
+struct Reconnects(u32);
+
+impl Reconnects {
+    const MAX: u32 = 4;
+
+    /// Returns a new connection if the old one has caused the error, and otherwise the error.
+    async fn after(&mut self, error: Error, engine: &Engine, container: &Container) -> Result<Guest> {
+        self.0 += 1;
+        if !error.is_disconnected || self.0 > Self::MAX {
+            return Err(error);
+        }
+        machine::connect(engine, container).await
+    }
+}
+
 pub(crate) async fn start(engine: &Arc<Engine>, given: &str) -> Result<Response> {
-    let id = follower::find_current(engine, given).await?.value.id;
+    let id = follower::find_for_run(engine, given).await?.id;
     let local = engine.local(&id);
     let lock = local.lock.lock().await;
     let stored = find(engine, &id).await?;
@@ -85,17 +102,36 @@ async fn run(engine: &Arc<Engine>, mut stored: Stored<Container>, local: &Local)
     }
 
     let mut container = stored.value.clone();
-    mounts::mount_for_run(engine, &mut guest, &container, local).await?;
+    let mut reconnects = Reconnects::default();
+    while let Err(error) = mounts::mount_for_run(engine, &mut guest, &container, local).await {
+        guest = reconnects.after(error, engine, &container).await?;
+    }
     let (ports, listeners) = ports::publish(engine, &container.machine, &container.ports).await?;
     container.address = joins::join(engine, &container).await?;
 
     let request = launch_of(&container, joins::hosts(engine, &container).await?);
     let number = request.start.run;
-    let status = if revision < REVISION_CONTAINERS {
-        start_in_earlier_agent(&mut guest, request).await?
-    } else {
-        launch(&mut guest, request).await?
+    let status = loop {
+        // The agent starts a run only once.
+        let launched = if revision < REVISION_CONTAINERS {
+            start_in_earlier_agent(&mut guest, request.clone()).await
+        } else {
+            launch(&mut guest, request.clone()).await
+        };
+        match launched {
+            Ok(status) => break status,
+            Err(error) => guest = reconnects.after(error, engine, &container).await?,
+        }
     };
+
+    let mut guest = Some(guest);
+    if short_run::is_possible(&container, local)
+        && status.is_running()
+        && let Some(guest) = guest.take()
+        && short_run::finish(engine, &stored, &status, guest).await
+    {
+        return Ok(());
+    }
 
     // The follower records the end, even of a run that another socket has started and that is over.
     let status = workload::Status { end: status.end.filter(|end| end.run < status.run), is_restarting: false, ..status };

@@ -152,7 +152,7 @@ impl Format {
 }
 
 pub(crate) async fn attach(engine: &Arc<Engine>, given: &str, mut call: Call) -> Result<Response> {
-    let container = follower::find_current(engine, given).await?.value;
+    let container = follower::find_for_run(engine, given).await?;
     if container.status == Status::Paused {
         return Err(Error::conflict(format!("container {given} is paused, unpause the container before attach")));
     }
