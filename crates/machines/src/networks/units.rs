@@ -103,7 +103,7 @@ impl Networks {
         }
 
         if !self.running_group(&network).await?.is_empty() {
-            return Err(has_left(&network));
+            return Err(members_gone(&network));
         }
         let remedy = "resume them with `farfork network resume` or `farfork resume`; `farfork network ls` lists them";
         Err(OperationError::new(ErrorCode::NotReady, format!("network {network} has no running members"), remedy))
@@ -253,7 +253,7 @@ impl Networks {
         let members = self.surveyor.running_here();
         let group = Graph::of(&members).connected_to(from_ref(network));
         if group.is_empty() {
-            return Err(has_left(network));
+            return Err(members_gone(network));
         }
         if group.len() > GROUP_MAX {
             let message = format!("network {network} connects {} machines, and a group can have {GROUP_MAX}", group.len());
@@ -265,7 +265,7 @@ impl Networks {
     }
 }
 
-fn has_left(network: &NetworkName) -> OperationError {
+fn members_gone(network: &NetworkName) -> OperationError {
     let message = format!("the members of network {network} have been moved, paused or killed meanwhile");
     OperationError::new(ErrorCode::Busy, message, "repeat the request")
 }
