@@ -64,6 +64,7 @@ docker create --name second --volumes-from web box true
 docker start second 2>&1 | grep 'stop the container web'
 docker exec web sync
 test "$(docker cp second:/data/file - | tar -xO)" = kept
+docker cp host second:/data 2>&1 | grep 'another container is writing'
 docker rm -fv second web
 
 # An empty volume gets the image's files even for a reader.

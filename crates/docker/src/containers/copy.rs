@@ -13,7 +13,7 @@ use hyper::header::HeaderValue;
 use serde_json::json;
 
 use super::{binds, follower, machine, mounts};
-use crate::container_record::{Container, Status, find, given};
+use crate::container_record::{Container, Mount, MountKind, Status, find, given};
 use crate::engine::Engine;
 use crate::error::{Error, Result, blocking};
 use crate::guest::{self, ENOENT, ENOTDIR, Guest};
@@ -86,7 +86,7 @@ pub(crate) async fn put(engine: &Arc<Engine>, name: &str, mut call: Call) -> Res
         }
 
         let owner = given(&container.config.user).filter(|_| !keeps_owner);
-        guest::unpack(&mut guest, &path, owner, archive).await
+        guest::unpack(&mut guest, &path, owner, archive).await.map_err(|error| naming_the_writer(&container, &path, error))
     };
     with_files(engine, &container.id, &path, true, writing).await?;
 
@@ -131,6 +131,20 @@ async fn with_files<T, Work: Future<Output = Result<T>>>(
     }
     let released = mounts::release(engine, &container).await;
     outcome.and_then(|value| copied.and(released).map(|()| value))
+}
+
+/// Explains why a writable volume of a stopped container is read-only.
+fn naming_the_writer(container: &Container, path: &str, error: Error) -> Error {
+    // The agent reports the failures of an archive as text, without an errno.
+    let is_read_only = error.message.contains("(os error 30)");
+
+    let innermost = container.mounts.iter().rfind(|mount| Path::new(path).starts_with(&mount.target));
+    match innermost.filter(|mount| mount.kind == MountKind::Volume && !mount.is_read_only) {
+        Some(Mount { source, .. }) if is_read_only && !container.is_running() => Error::conflict(format!(
+            "another container is writing to the volume {source}; stop it, or copy the files into that container"
+        )),
+        _ => error,
+    }
 }
 
 /// Returns the absolute path that a request names.
