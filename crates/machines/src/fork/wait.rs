@@ -17,7 +17,7 @@ const FIRST_DELAY: Duration = Duration::from_millis(50);
 const DELAY_MAX: Duration = Duration::from_secs(1);
 /// A fork that takes this long while jobs run is assumed to have waited for their tasks.
 const WAITED_MIN: Duration = Duration::from_secs(1);
-/// How long a fork waits for an image that no node has. A restarted node reports its stored images a moment later.
+/// Timeout of a fork whose image no node has. A restarted node reports its stored images a moment later.
 const LOST_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Returns whether the client has disconnected.

@@ -51,7 +51,8 @@ fn real_idle_socket_makes_no_requests_for_each_container() {
     eventually("both containers are healthy", || ps().matches("(healthy)").count() == 2);
 
     // Each round lists the records once.
-    let (rounds, about_machines) = (requests("/v1/records"), requests("/v1/machines"));
+    let rounds = requests("/v1/records");
+    let about_machines = requests("/v1/machines");
     eventually("two rounds have passed", || requests("/v1/records") >= rounds + 2);
     assert_eq!(requests("/v1/machines"), about_machines);
     assert!(about_machines > 0);

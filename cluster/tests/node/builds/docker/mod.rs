@@ -31,7 +31,8 @@ fn installed(name: &str) -> PathBuf {
 
 /// Returns the `PATH` for Docker's clients and this build of farfork, or `None` if the clients are not installed.
 fn path_of_clients() -> Option<String> {
-    let (programs, python) = (installed("docker-cli"), installed("docker-python"));
+    let programs = installed("docker-cli");
+    let python = installed("docker-python");
     if !programs.exists() || !python.exists() {
         println!("SKIPPED: Docker's clients, which `make setup-sdks` installs with micromamba and pip");
         return None;

@@ -14,7 +14,7 @@ use crate::build::DISK_STAGING;
 use crate::sandbox::VARIABLES;
 use crate::trees::IDENTITY_FILES;
 
-/// What the agent adds to a disk, besides [`OWN_FILES`].
+/// Paths that the agent adds to a disk, besides [`OWN_FILES`].
 const AGENT_FILES: [&str; 5] =
     [DISK_STAGING, VARIABLES, "/usr/lib/farfork/main.js", "/usr/lib/farfork/main.py", "/usr/lib/farfork/reseed.node"];
 /// Directories that are left out unless the image has other files in them.

@@ -63,7 +63,8 @@ pub(super) fn siblings<const COUNT: usize>(settings: Settings) -> [Disk; COUNT] 
     let (content, space) = (crate::disk::Disk::new(size, Arc::new(Numbered)), Space::new(settings));
     let cache = Arc::new(Cache::create(content.clone(), Arc::clone(&space)).expect("a temporary file"));
     [(); COUNT].map(|()| {
-        let (mut client, mut drives) = (Client::default(), Drives::new(content.clone(), Arc::clone(&space)));
+        let mut client = Client::default();
+        let mut drives = Drives::new(content.clone(), Arc::clone(&space));
         drives.use_cache(Arc::clone(&cache));
         client.connect(Box::new(Direct { drives, responses: VecDeque::new() }));
         let mut disk = Disk::new(DISK_BYTES, Arc::new(Mutex::new(client)));
