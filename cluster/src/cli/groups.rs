@@ -2,14 +2,13 @@
 
 use std::process::ExitCode;
 
-use api::client::{ClientError, Parsed};
-use api::wire::{CopiesAnswer, CopyGroupRequest, Failure, Group, GroupSnapshot, MoveRequest, NameRequest, ResumeGroupRequest};
+use api::client::Parsed;
+use api::wire::{CopiesAnswer, CopyGroupRequest, Group, GroupSnapshot, MoveRequest, NameRequest, ResumeGroupRequest};
 use clap::{Args, Subcommand};
-use serde::Serialize;
 
 use super::error::CliError;
-use super::fork::finish_partial;
 use super::names::{any_network, full_name};
+use super::network::remove_each;
 use super::node_names::NodeNames;
 use super::output::{ids, one_line, or_dash, short, table};
 use super::progress::Progress;
@@ -120,13 +119,6 @@ pub(super) enum SnapshotsCommand {
     },
 }
 
-/// Output of `farfork network snapshots rm`.
-#[derive(Default, Serialize)]
-struct Removal {
-    removed: Vec<GroupSnapshot>,
-    failures: Vec<Failure>,
-}
-
 pub(super) async fn run(command: Command, context: &Context) -> Result<ExitCode, CliError> {
     let client = &context.client;
     match command {
@@ -165,7 +157,9 @@ pub(super) async fn run(command: Command, context: &Context) -> Result<ExitCode,
             let answer = client.network_snapshots().await?;
             print_snapshots(&answer.raw, &answer.value.snapshots, quiet, context).await?;
         }
-        Command::Snapshots(SnapshotsCommand::Rm { names }) => return remove_snapshots(names, context).await,
+        Command::Snapshots(SnapshotsCommand::Rm { names }) => {
+            return remove_each(names, context, async |name| client.remove_network_snapshot(name).await).await;
+        }
     }
     Ok(types::ExitCode::Ok.into())
 }
@@ -228,23 +222,4 @@ async fn print_snapshots(raw: &[u8], snapshots: &[GroupSnapshot], quiet: bool, c
         true => ids(snapshots.iter().map(name)),
         false => table(["SNAPSHOT", "NETWORK", "STATE", "AGE", "SERVICES"], &[], snapshots.iter().map(row).collect()),
     })
-}
-
-async fn remove_snapshots(names: Vec<String>, context: &Context) -> Result<ExitCode, CliError> {
-    let mut removal = Removal::default();
-    let mut text = String::new();
-    for name in names {
-        match context.client.remove_network_snapshot(&name).await {
-            Ok(answer) => {
-                removal.removed.push(answer.value);
-                text.push_str(&format!("removed {name}\n"));
-            }
-            Err(error @ ClientError::Refused { .. }) => removal.failures.push(error.body().of(name)),
-            Err(error) => return Err(error.into()),
-        }
-    }
-
-    let raw = serde_json::to_vec(&removal).expect("the value serializes to JSON");
-    context.output.answer(&raw, || text)?;
-    Ok(finish_partial(removal.removed.is_empty(), &removal.failures))
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use api::NetworkName;
-use api::client::ClientError;
+use api::client::{ClientError, Parsed};
 use api::wire::{CreateNetworkRequest, Failure, Network, NetworkJoin, NetworkMember, SetNetworksRequest};
 use clap::{Args, Subcommand};
 use serde::Serialize;
@@ -102,10 +102,10 @@ enum Command {
     Group(groups::Command),
 }
 
-/// Output of `farfork network rm`.
-#[derive(Default, Serialize)]
-struct Removal {
-    removed: Vec<Network>,
+/// Output of `farfork network rm` and `farfork network snapshots rm`.
+#[derive(Serialize)]
+struct Removal<T> {
+    removed: Vec<T>,
     failures: Vec<Failure>,
 }
 
@@ -122,7 +122,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
             }
             print_networks(&answer.raw, &answer.value.networks, quiet, context).await
         }
-        Command::Rm { names } => remove(names, context).await,
+        Command::Rm { names } => remove_each(names, context, async |name| context.client.remove_network(name).await).await,
         Command::Connect { network, machine, alias } => connect(&network, &machine, alias, context).await,
         Command::Disconnect { network, machine } => disconnect(&network, &machine, context).await,
         Command::Group(command) => groups::run(command, context).await,
@@ -184,11 +184,16 @@ async fn print_networks(raw: &[u8], networks: &[Network], quiet: bool, context: 
     Ok(types::ExitCode::Ok.into())
 }
 
-async fn remove(names: Vec<String>, context: &Context) -> Result<ExitCode, CliError> {
-    let mut removal = Removal::default();
+/// Calls `remove` for each name, and prints the results. A refusal does not stop the other removals.
+pub(super) async fn remove_each<T: Serialize>(
+    names: Vec<String>,
+    context: &Context,
+    remove: impl AsyncFn(&str) -> Result<Parsed<T>, ClientError>,
+) -> Result<ExitCode, CliError> {
+    let mut removal = Removal { removed: Vec::new(), failures: Vec::new() };
     let mut text = String::new();
     for name in names {
-        match context.client.remove_network(&name).await {
+        match remove(&name).await {
             Ok(answer) => {
                 removal.removed.push(answer.value);
                 text.push_str(&format!("removed {name}\n"));
