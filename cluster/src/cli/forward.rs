@@ -18,7 +18,7 @@ use super::output::{print, printable};
 
 /// Forward local ports to ports of a machine, until interrupted
 ///
-/// Each connection to a local port is forwarded to the machine's loopback interface. The machine needs no network, and its
+/// Each connection to a local port is forwarded through the machine's agent. The machine needs no network, and its
 /// programs only need to listen on 127.0.0.1.
 #[derive(Debug, Args)]
 #[command(after_help = "\

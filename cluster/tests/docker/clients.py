@@ -41,6 +41,17 @@ def fetch(port):
     raise TimeoutError(port)
 
 
+def reach_servers_at_the_address_of_their_hostname():
+    network = client.networks.create("own")
+    for name in ["bridge", network.name]:
+        command = ["sh", "-c", "echo $0 >/tmp/page; exec httpd -f -h /tmp -p $(hostname -i):80", name]
+        web = client.containers.run("box", command, network=name, ports={80: None}, detach=True)
+        web.reload()
+        assert fetch(web.ports["80/tcp"][0]["HostPort"]) == f"{name}\n".encode()
+        web.remove(force=True)
+    network.remove()
+
+
 def use_the_sdk():
     assert client.containers.run("box", "echo hello", remove=True) == b"hello\n"
     assert status_of(client.images.get, "missing") == 404
@@ -84,4 +95,5 @@ def solve_a_task():
 
 
 use_the_sdk()
+reach_servers_at_the_address_of_their_hostname()
 solve_a_task()

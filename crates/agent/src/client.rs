@@ -96,7 +96,7 @@ pub struct AgentReceiver<S> {
 pub struct AgentSender<S>(WriteHalf<S>);
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Guest<S> {
-    /// Connects to a port on the guest's loopback interface and returns the stream.
+    /// Connects to a TCP port of the guest and returns the stream.
     ///
     /// # Errors
     /// [`GuestError`] if nothing listens on the port or the connection to the agent fails.

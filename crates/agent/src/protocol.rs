@@ -160,8 +160,8 @@ pub enum ToAgent {
         /// The input, resize or signal to deliver to the program.
         what: ProgramAction,
     },
-    /// Connects to a port on the guest's loopback interface. After [`FromAgent::Done`], this connection is a tunnel to the
-    /// port.
+    /// Connects to a port of the guest: on its loopback interface, or else at its own address. After [`FromAgent::Done`], this
+    /// connection is a tunnel to the port.
     Dial {
         /// TCP port to connect to in the guest.
         port: u16,

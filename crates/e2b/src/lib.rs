@@ -7,7 +7,7 @@
 //!                 │ by host name, header or signature
 //!                 ▼
 //!              traffic: its token ─▶ port 49983: processes, filesystem, files ─▶ the guest's agent
-//!                                    any other port: a tunnel to the guest's loopback
+//!                                    any other port: a tunnel to that port of the guest
 //! ```
 //!
 //! Any node accepts any request, and forwards it whole to the node that has the sandbox or the build.

@@ -1,4 +1,4 @@
-//! Published ports: host ports that are forwarded to a machine's loopback interface through its agent. The machine needs no
+//! Published ports: host ports that are forwarded to a machine's ports through its agent. The machine needs no
 //! network.
 
 use std::io;

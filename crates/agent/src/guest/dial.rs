@@ -1,12 +1,14 @@
-//! Connects the host to a port on the guest's loopback interface.
+//! Connects the host to a TCP port of the guest.
 
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use vsock::VsockStream;
 
+use super::Guest;
+use super::etc::HOSTNAME_ADDRESS;
 use super::response::failed;
 use crate::protocol::{FrameError, FromAgent, send};
 
@@ -15,13 +17,8 @@ use crate::protocol::{FrameError, FromAgent, send};
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Tunnels this connection to the port until the server closes it.
-pub(super) fn dial(stream: &mut VsockStream, port: u16) -> Result<(), FrameError> {
-    // Some programs listen only on IPv4 or only on IPv6.
-    let server = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).or_else(|error| {
-        let server = TcpStream::connect((Ipv6Addr::LOCALHOST, port));
-        server.map_err(|_| error)
-    });
-    let server = match server {
+pub(super) fn dial(guest: &Guest, stream: &mut VsockStream, port: u16) -> Result<(), FrameError> {
+    let server = match connect(guest, port) {
         Ok(server) => server,
         Err(error) => return send(stream, &failed(&format!("port {port}"), &error)),
     };
@@ -46,4 +43,17 @@ pub(super) fn dial(stream: &mut VsockStream, port: u16) -> Result<(), FrameError
         server.shutdown(Shutdown::Write).unwrap_or_default();
     });
     Err(FrameError::HandedOver)
+}
+
+/// Connects to a server at any address of the guest. Some listen only on IPv6, on the interface, or at the hostname's address.
+/// The error is that of 127.0.0.1.
+fn connect(guest: &Guest, port: u16) -> io::Result<TcpStream> {
+    let error = match TcpStream::connect((Ipv4Addr::LOCALHOST, port)) {
+        Ok(server) => return Ok(server),
+        Err(error) => error,
+    };
+
+    let mut others = vec![IpAddr::from(Ipv6Addr::LOCALHOST), HOSTNAME_ADDRESS.into()];
+    others.extend(guest.address.lock().as_ref().map(|own| IpAddr::from(own.address)));
+    others.into_iter().find_map(|address| TcpStream::connect((address, port)).ok()).ok_or(error)
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
 use crate::sandbox::NAME_SERVER;
@@ -12,6 +12,8 @@ pub(super) const TEMPLATE_HOSTNAME: &str = "guest";
 pub(super) const HOSTS: &str = "/etc/hosts";
 pub(super) const HOSTNAME: &str = "/etc/hostname";
 const RESOLVER: &str = "/etc/resolv.conf";
+/// The loopback address to which the hostname resolves, as in Debian.
+pub(super) const HOSTNAME_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 1, 1);
 /// Comment that marks the agent's own line in /etc/hosts. The agent rewrites that line after each fork.
 const OWN_LINE: &str = "# farfork";
 /// The lines in /etc/hosts between which those of a container stand.
@@ -34,7 +36,7 @@ pub(super) fn set_container_names(name: &str, lines: &[String]) -> io::Result<()
 
     let mut lines = lines.to_vec();
     if !lines.iter().any(|line| line.split_whitespace().any(|word| word == name)) {
-        lines.push(format!("127.0.1.1\t{name}"));
+        lines.push(format!("{HOSTNAME_ADDRESS}\t{name}"));
     }
     set_container_hosts(&lines)
 }
@@ -77,7 +79,7 @@ fn hosts_with(old: &[u8], name: &str) -> Vec<u8> {
     let mut names = vec![name];
     names.extend(earlier.filter(|earlier| ![name, TEMPLATE_HOSTNAME].contains(earlier)).take(ANCESTORS_MAX));
     names.extend((name != TEMPLATE_HOSTNAME).then_some(TEMPLATE_HOSTNAME));
-    new.extend(format!("127.0.1.1 {} {OWN_LINE}\n", names.join(" ")).bytes());
+    new.extend(format!("{HOSTNAME_ADDRESS} {} {OWN_LINE}\n", names.join(" ")).bytes());
     new
 }
 

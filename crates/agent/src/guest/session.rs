@@ -138,7 +138,7 @@ fn serve_one<'a>(
         ToAgent::Workload(request) => workload::serve(guest, stream, request),
         ToAgent::Programs => programs::list(guest, stream),
         ToAgent::Tell { which, what } => programs::tell(guest, stream, &which, what),
-        ToAgent::Dial { port } => dial::dial(stream, port),
+        ToAgent::Dial { port } => dial::dial(guest, stream, port),
         ToAgent::File(order) => entries::serve(stream, FileOrder { user: guest.resolve_user(order.user), ..order }),
         ToAgent::InspectFile(order) => entries::serve(stream, order),
         ToAgent::Build(request) => build::serve(guest, stream, request),
