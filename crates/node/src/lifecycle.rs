@@ -10,6 +10,7 @@
 //!       running ── Replace ──▶ replacing ── Finish or Cancel ──▶ running
 //!       ended ──── Replace ──────▲
 //!
+//!       running ── Copy ──▶ running
 //!       any state but ended ── End ──▶ ended
 //! ```
 //!
@@ -34,6 +35,8 @@ pub enum Step {
     Move,
     /// A rollback or an adoption begins.
     Replace,
+    /// The machine is stopped for a moment, so that it can be copied with its group.
+    Copy,
     /// The operation in progress has succeeded.
     Finish,
     /// The operation in progress has failed or was abandoned.
@@ -63,6 +66,7 @@ pub fn transition(state: Lifecycle, step: Step) -> Result<Lifecycle, InvalidTran
         (Paused, Step::Resume) => Ok(Resuming),
         (Running, Step::Move) => Ok(Moving),
         (Running | Ended, Step::Replace) => Ok(Replacing),
+        (Running, Step::Copy) => Ok(Running),
         (Pausing, Step::Finish) | (Resuming, Step::Cancel) => Ok(Paused),
         (Resuming | Moving | Replacing, Step::Finish) | (Pausing | Moving | Replacing, Step::Cancel) => Ok(Running),
         (Running | Pausing | Paused | Resuming | Moving | Replacing, Step::End) => Ok(Ended),
@@ -77,6 +81,7 @@ impl Step {
             Self::Resume => "resume",
             Self::Move => "move",
             Self::Replace => "replace",
+            Self::Copy => "copy",
             Self::Finish => "finish an operation on",
             Self::Cancel => "cancel an operation on",
             Self::End => "end",
@@ -92,15 +97,15 @@ mod tests {
 
     #[test]
     fn every_step_in_every_state_has_its_documented_result() {
-        let steps = [Step::Pause, Step::Resume, Step::Move, Step::Replace, Step::Finish, Step::Cancel, Step::End];
+        let steps = [Step::Pause, Step::Resume, Step::Move, Step::Replace, Step::Copy, Step::Finish, Step::Cancel, Step::End];
         let table = [
-            (Running, "pausing - moving replacing - - ended"),
-            (Pausing, "- - - - paused running ended"),
-            (Paused, "- resuming - - - - ended"),
-            (Resuming, "- - - - running paused ended"),
-            (Moving, "- - - - running running ended"),
-            (Replacing, "- - - - running running ended"),
-            (Ended, "- - - replacing - - -"),
+            (Running, "pausing - moving replacing running - - ended"),
+            (Pausing, "- - - - - paused running ended"),
+            (Paused, "- resuming - - - - - ended"),
+            (Resuming, "- - - - - running paused ended"),
+            (Moving, "- - - - - running running ended"),
+            (Replacing, "- - - - - running running ended"),
+            (Ended, "- - - replacing - - - -"),
         ];
         for (state, expected) in table {
             let results = steps.map(|step| transition(state, step).map_or("-", Lifecycle::as_str));

@@ -45,7 +45,7 @@ impl Service {
     /// [`NodeError`] if the machine has ended, is in a transition, or cannot be stopped.
     pub fn interrupt(&self, guard: &MachineGuard) -> Result<Interruption, NodeError> {
         // After an abandoned pause or move, another node may run the machine. So it must not be restarted here.
-        transition(self.machines.running(guard.id())?.lifecycle, Step::Pause)?;
+        transition(self.machines.running(guard.id())?.lifecycle, Step::Copy)?;
 
         let interruption = Interruption { machines: Arc::clone(&self.machines), guard: guard.clone() };
         self.engine.interrupt(guard.id())?;

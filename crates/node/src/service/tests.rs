@@ -339,7 +339,10 @@ fn dropped_transition_restarts_its_machine_unless_it_is_fenced() {
     assert_eq!(state(), (Lifecycle::Running, false));
     stopped(Step::Pause).fence();
     assert_eq!(state(), (Lifecycle::Pausing, true), "another node may run the machine");
-    assert!(matches!(service.interrupt(&guard), Err(NodeError::Transition(_))), "the end of an interruption would restart it");
+
+    // The end of an interruption would restart it.
+    let refusal = service.interrupt(&guard).err().unwrap();
+    assert!(refusal.to_string().contains("cannot copy a machine that is pausing"), "{refusal}");
 }
 
 #[test]
