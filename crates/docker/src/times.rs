@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use dockerfile::parse_duration;
 use regex_lite::Regex;
 use time::{Date, Month, OffsetDateTime};
 
@@ -32,25 +33,6 @@ pub(crate) fn parse(text: &str) -> Result<u64> {
 pub(crate) fn parse_filter(text: &str) -> Result<u64> {
     let parsed = parse(text).ok().or_else(|| parse_date(text)).or_else(|| Some(now().saturating_sub(parse_duration(text)?)));
     parsed.ok_or_else(|| Error::invalid(format!("invalid time {text:.40}: expected, for example, 24h or 2026-12-31T18:00:00Z")))
-}
-
-/// Parses a duration such as `1h30m`, and returns it in nanoseconds.
-fn parse_duration(text: &str) -> Option<u64> {
-    const UNITS: [(&str, u64); 6] =
-        [("ns", 1), ("us", 1000), ("ms", 1_000_000), ("s", SECOND), ("m", 60 * SECOND), ("h", 3600 * SECOND)];
-
-    let mut total = 0_u128;
-    let mut rest = text;
-    loop {
-        let (number, after) = rest.split_at(rest.find(|one: char| one.is_ascii_alphabetic())?);
-        let (unit, unit_ns) = UNITS.into_iter().find(|(unit, _)| after.starts_with(unit))?;
-        total += u128::from(parse(number).ok()?) * u128::from(unit_ns) / u128::from(SECOND);
-
-        rest = &after[unit.len()..];
-        if rest.is_empty() {
-            return u64::try_from(total).ok();
-        }
-    }
 }
 
 /// Parses a date and time as in RFC 3339. The time may be omitted, and is in UTC unless it has an offset.

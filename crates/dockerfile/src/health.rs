@@ -1,12 +1,9 @@
 //! Evaluates the instruction `HEALTHCHECK`. As in Docker, variables in its options are not expanded.
 
 use crate::config::HealthCheck;
+use crate::duration::parse_duration;
 use crate::syntax::{Command, Instruction};
 
-const SECOND: u128 = 1_000_000_000;
-/// The units of a duration in nanoseconds. `ms` comes before `m`, with which it begins.
-const UNITS: [(&str, u128); 7] =
-    [("ns", 1), ("us", 1000), ("µs", 1000), ("ms", 1_000_000), ("s", SECOND), ("m", 60 * SECOND), ("h", 3600 * SECOND)];
 /// Docker's shortest duration other than 0, which stands for the default.
 const DURATION_NS_MIN: i64 = 1_000_000;
 
@@ -24,7 +21,7 @@ pub(crate) fn evaluate(instruction: &Instruction, command: Option<&Command>) -> 
         let value = value.ok_or_else(|| format!("HEALTHCHECK --{name}={text:.40} is not {expected}"))?;
         Ok((value != 0).then_some(value))
     };
-    let duration = |name: &str| option(name, "a duration of at least 1ms, such as 1m30s", parse_duration);
+    let duration = |name: &str| option(name, "a duration of at least 1ms, such as 1m30s", parse_setting);
 
     Ok(HealthCheck {
         test,
@@ -36,21 +33,7 @@ pub(crate) fn evaluate(instruction: &Instruction, command: Option<&Command>) -> 
     })
 }
 
-/// Parses a duration such as `1m30s` or `0.5s`, and returns it in nanoseconds.
-fn parse_duration(text: &str) -> Option<i64> {
-    let mut total = 0_u128;
-    let mut rest = if text == "0" { "" } else { text };
-    while !rest.is_empty() {
-        let (number, after) = rest.split_at(rest.find(|one: char| !one.is_ascii_digit() && one != '.')?);
-        let (unit, unit_ns) = UNITS.into_iter().find(|(unit, _)| after.starts_with(unit))?;
-        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        if whole.is_empty() && fraction.is_empty() {
-            return None;
-        }
-
-        let billionths: u128 = format!("{whole}{fraction:0<9.9}").parse().ok()?;
-        total = total.checked_add(billionths.checked_mul(unit_ns)? / SECOND)?;
-        rest = &after[unit.len()..];
-    }
-    i64::try_from(total).ok().filter(|total| *total == 0 || *total >= DURATION_NS_MIN)
+/// Parses a duration that is 0 or at least Docker's shortest, and returns it in nanoseconds.
+fn parse_setting(text: &str) -> Option<i64> {
+    i64::try_from(parse_duration(text)?).ok().filter(|nanos| *nanos == 0 || *nanos >= DURATION_NS_MIN)
 }

@@ -11,6 +11,7 @@
 mod action;
 mod config;
 mod context;
+mod duration;
 mod expand;
 mod filter;
 mod flags;
@@ -33,6 +34,7 @@ mod tests;
 pub use action::{Action, CopyFiles, Filter, Mount, MountKind, Origin, Run, SCRIPT_PATH, Source};
 pub use config::{Config, HealthCheck};
 pub use context::{CONTEXT_BYTES_MAX, CONTEXT_FILES_MAX, Context, ContextError, Item, ItemKind, Selected};
+pub use duration::parse_duration;
 pub use ignore::Ignore;
 pub use mode::{Mode, SymbolicMode};
 pub use pack::pack;
