@@ -207,7 +207,7 @@ image: package ## build the container image from Debian's and farfork's packages
 	version=$$(./deploy/package/release.sh version) && ./deploy/image/build.sh pack target/image/farfork.tar "$(IMAGE):$$version" target/image/base.tar \
 		target/package/sandboxes/*.tar.zst target/package/farfork-guests-*.tar.zst target/package/farfork-[0-9]*.tar.zst
 
-release: setup-python setup-web ## build the packages, the image, the chart, the wheels and the npm package of this version into target/release-files, with checksums (TAG=v0.1.0)
+release: setup-python setup-web ## build the packages, the image, the chart, the wheels and the npm package of this version into target/release-files, with checksums (TAG=v1.0.0)
 	version=$$(./deploy/package/release.sh version "$$TAG") && VERSION=$$version $(MAKE) --no-print-directory image
 	./deploy/package/wheel.sh "$${CARGO_TARGET_DIR:-target}/release/farfork" "$$(./deploy/guest/build.sh kernels agent base python)" target/package/wheel
 	./deploy/package/release.sh collect target/package target/image/farfork.tar target/release-files

@@ -32,7 +32,7 @@ pub use code::ErrorCode;
 pub use network_name::NetworkName;
 pub use short_id::{ShortId, ShortIdError};
 
-/// Version of this build. In a package it also has the time of the commit: `0.1.0+20261223.093000`.
+/// Version of this build. In a package it also has the time of the commit: `1.0.0+20261223.093000`.
 pub const VERSION: &str = match option_env!("FARFORK_VERSION") {
     Some(version) => version,
     None => env!("CARGO_PKG_VERSION"),

@@ -2,7 +2,7 @@ apiVersion: v2
 name: farfork
 description: fork() for microVMs, across a cluster
 type: application
-version: "0.1.0"
-appVersion: "0.1.0"
+version: "1.0.0"
+appVersion: "1.0.0"
 kubeVersion: ">=1.30.0-0"
 home: https://github.com/farfork/farfork
