@@ -23,9 +23,9 @@ const RESET_SLOW: VarInt = VarInt::from_u32(2);
 
 /// Maximum size of a message from a peer that is not a voter.
 const NON_VOTER_MESSAGE_BYTES_MAX: usize = 1 << 20;
-/// Bytes of the connection's memory budget to reserve for a response without extents. This is the maximum size of that
-/// response.
-const RESPONSE_HOLD_BYTES: usize = Kind::Response.body_max();
+/// Bytes of the connection's memory budget to reserve for a response without extents. Only one that opens an image can be
+/// larger.
+const RESPONSE_HOLD_BYTES: usize = 192 << 10;
 
 /// Number of streamed extents that are read before they are sent. No child waits for them, and sending several at once fills
 /// more packets and needs fewer system calls. A demand may wait for this many reads of each stream request.
@@ -120,7 +120,9 @@ impl Exchange {
             }
             _ => {}
         }
-        let held = self.budget.hold(RESPONSE_HOLD_BYTES).await;
+
+        let is_open = matches!(request, Request::Open { .. });
+        let held = self.budget.hold(if is_open { Kind::Response.body_max() } else { RESPONSE_HOLD_BYTES }).await;
         let shared = Arc::clone(&self.shared);
         let (store, peer) = (&shared.store, Arc::clone(&self.peer));
         let answer = match request {

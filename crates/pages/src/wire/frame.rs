@@ -4,8 +4,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
+use types::manifest::HEAD_SIZE_MAX;
 
-use super::{Content, EXTENT_BYTES, Encoding, ExtentHeader, ExtentId, Patch, Request, Response};
+use super::{Content, EXTENT_BYTES, Encoding, ExtentHeader, ExtentId, HASH_PAGES_AHEAD_MAX, Patch, Request, Response};
 
 /// Protocol version. No other version is accepted.
 pub const VERSION: u16 = 1;
@@ -45,8 +46,8 @@ impl Kind {
         match self {
             // Enough for a lease token, an image digest and 4,096 hints of at most 12 bytes each.
             Self::Request => 56 << 10,
-            // Enough for a 64 KiB head, 64 KiB of hash pages and 4,096 hints.
-            Self::Response => 192 << 10,
+            // The largest response opens an image. The last part is enough for its lease token and 4,096 hints.
+            Self::Response => HEAD_SIZE_MAX + HASH_PAGES_AHEAD_MAX + (64 << 10),
             Self::Extent => EXTENT_BYTES + EXTENT_HEADER_MAX,
         }
     }
@@ -123,7 +124,7 @@ impl Response {
         let answer = decode_exact(body)?;
         if let Self::Opened(opened) = &answer {
             let ahead: usize = opened.hash_pages.iter().map(|page| page.len()).sum();
-            if ahead > super::HASH_PAGES_AHEAD_MAX {
+            if ahead > HASH_PAGES_AHEAD_MAX {
                 return Err(BadFrame::TooManyHashPages { bytes: ahead });
             }
         }
@@ -219,4 +220,39 @@ pub enum BadFrame {
     ExtentLength { encoding: Encoding, bytes: usize },
     #[error("extent does not decompress to 64 KiB")]
     Lz4,
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use types::ExtentIndex;
+    use types::manifest::WorkingSetRun;
+
+    use super::*;
+    use crate::wire::{Blob, HASH_PAGES_AHEAD_COUNT_MAX, Hints, Opened};
+
+    fn full<const MAX: usize>() -> Blob<MAX> {
+        Blob::new(vec![1; MAX]).unwrap()
+    }
+
+    #[test]
+    fn image_with_the_largest_head_can_be_opened() {
+        let hint = WorkingSetRun { region: u8::MAX, start: ExtentIndex(u32::MAX), count: u32::MAX };
+        let hash_page = Blob::new(vec![1; HASH_PAGES_AHEAD_MAX / HASH_PAGES_AHEAD_COUNT_MAX]).unwrap();
+        let response = Response::Opened(Opened {
+            lease: full(),
+            lease_for: Duration::MAX,
+            head: full(),
+            hints: Hints::first_of(std::iter::repeat(hint)),
+            is_complete: true,
+            hash_pages: Opened::pages_ahead(std::iter::repeat(hash_page)),
+            about: full(),
+        });
+
+        let frame = response.encode();
+        let (header, body) = frame.split_first_chunk::<HEADER_SIZE>().unwrap();
+        assert_eq!(Header::decode(header).unwrap().body_len, body.len());
+        assert!(Response::decode(body).unwrap() == response);
+    }
 }
