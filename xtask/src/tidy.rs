@@ -16,6 +16,8 @@ const UNSAFE_ISLANDS: &[&str] = &[
 ];
 /// Maximum number of lines in a Rust file. It leaves room for a whole service or state machine.
 const LINES_MAX: usize = 1200;
+/// Pages that link each promise to a test, by the name of its function.
+const PAGES_WITH_TESTS: [&str; 2] = ["docs/compatibility.md", "docs/guarantees.md"];
 /// For each source path that must be free of side effects, the I/O, clock and randomness APIs that it must not use.
 const PURE: &[(&str, &[&str])] = &[
     (
@@ -47,6 +49,9 @@ pub(crate) fn complaints(root: &Path) -> Result<Vec<String>> {
         }
         if extension == Some("md") {
             complaints.extend(dead_links(root, path, &text));
+        }
+        if PAGES_WITH_TESTS.contains(&name.as_str()) {
+            complaints.extend(missing_tests(root, path, &text));
         }
     }
     complaints.extend(crate_roots(root, &files)?);
@@ -137,6 +142,27 @@ fn dead_links(root: &Path, path: &Path, text: &str) -> Vec<String> {
     complaints
 }
 
+/// Checks that each link whose text is the name of a function leads to a file that defines it.
+fn missing_tests(root: &Path, path: &Path, text: &str) -> Vec<String> {
+    let mut complaints = Vec::new();
+    for (number, line) in numbered(text) {
+        for link in line.split("[`").skip(1) {
+            let Some((function, rest)) = link.split_once("`](") else { continue };
+            let Some((target, _)) = rest.split_once(".rs)") else { continue };
+            if !function.chars().all(|c| c.is_ascii_alphanumeric() || c == '_') {
+                continue;
+            }
+
+            // `dead_links` reports a missing file.
+            let Ok(source) = fs::read_to_string(root.join(path).with_file_name(format!("{target}.rs"))) else { continue };
+            if !source.contains(&format!("fn {function}(")) {
+                complaints.push(format!("{}:{number}: {target}.rs has no test {function}", path.display()));
+            }
+        }
+    }
+    complaints
+}
+
 /// Returns the targets of `[text](target)` links in a line.
 pub(crate) fn links(line: &str) -> impl Iterator<Item = &str> {
     line.split("](").skip(1).filter_map(|rest| rest.split_once(')')).map(|(target, _)| target)
@@ -174,6 +200,8 @@ mod tests {
         let root = crate::root();
         let dead = |text| dead_links(&root, Path::new("README.md"), text).len();
         assert_eq!(dead("[a](Cargo.toml) [b](missing.md) [c](#missing)"), 2);
+        let tests = "[`headings_become_anchors`](xtask/src/tidy.rs) [`renamed`](xtask/src/tidy.rs) [`a::b`](xtask/src/tidy.rs)";
+        assert_eq!(missing_tests(&root, Path::new("README.md"), tests), ["README.md:1: xtask/src/tidy.rs has no test renamed"]);
         assert!(too_long("a.rs", &"\n".repeat(LINES_MAX)).is_none() && too_long("a.rs", &"\n".repeat(LINES_MAX + 1)).is_some());
     }
 
