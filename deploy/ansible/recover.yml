@@ -1,6 +1,6 @@
 ---
 # Continues a cluster whose majority is gone for good, with one voter: -e node=node-1. Afterwards, site.yml adds the other hosts again.
-#   -e sure=true   carry it out. Without it, the voter is stopped, which ends its machines, says what may be lost, and is started again
+#   -e sure=true   carry it out. Without it, the voter is stopped, says what may be lost, and is started again
 # Each other host that can be reached is stopped, which ends its machines, and keeps only its store. The rest of its data directory
 # is moved to /var/lib/farfork.old. A host that cannot be reached must not come back with its data.
 - name: Recover the cluster on one voter

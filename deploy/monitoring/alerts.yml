@@ -172,4 +172,4 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has {{ $value }} connections on one listener"
-          description: Each listener (Unix socket, HTTPS) serves at most 1,024 connections. Further connections wait to be accepted.
+          description: Each listener (Unix socket, HTTPS) serves at most --max-connections connections, by default 1,024 or more. Further connections wait to be accepted.
