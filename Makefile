@@ -46,7 +46,9 @@ TERMINAL_BENCH_ARGS ?=
 BENCH_ARGS ?=
 BRANCHES_ARGS ?=
 PROGRAMS_ARGS ?=
+JOBS_ARGS ?=
 CHAOS_ARGS ?=
+ENDURANCE_ARGS ?=
 PROGRESS := ./deploy/progress.sh
 # Installing mostly waits for downloads, so it runs beside the compiler.
 PREPARE = $(MAKE) --no-print-directory --jobs=2
@@ -57,7 +59,7 @@ CARGO_HOME ?= $(HOME)/.cargo
 export PATH := $(CARGO_HOME)/bin:$(NODE_BIN):$(PATH):/usr/sbin:/sbin
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-guest demo-program check test test-integrations test-all test-inputs test-programs integration-inputs integration-programs setup-test setup-lint test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build client wheel guest sandboxes package image release check-chart test-kubernetes test-release bench bench-branches bench-network bench-groups bench-programs chaos soak terminal-bench verify lint lint-builds fix audit fuzz
+.PHONY: help demo demo-guest demo-program check test test-integrations test-all test-inputs test-programs integration-inputs integration-programs setup-test setup-lint test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build client wheel guest sandboxes package image release check-chart test-kubernetes test-release bench bench-branches bench-jobs bench-network bench-groups bench-programs chaos endurance soak terminal-bench verify lint lint-builds fix audit fuzz
 
 help: ## print this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 14
@@ -250,6 +252,15 @@ bench-branches: build guest sandboxes ## measure branches and checkpoints of mac
 	PYTHONPATH=python:bench python3 -m branches --farfork "$${CARGO_TARGET_DIR:-target}/release/farfork" \
 		--json target/bench/branches.json $(BRANCHES_ARGS)
 
+EXAMPLES_PATH = $(CURDIR)/python:$(CURDIR)/python/examples:$(CURDIR)/python/examples/postgres_tests:$(CURDIR)/bench
+
+bench-jobs: build guest setup-sdks ## measure three whole jobs beside Docker into target/bench; needs root, mmdebstrap and Debian's dockerd (JOBS_ARGS="--jobs search"; docs/performance/jobs.md)
+	@mkdir -p target/bench
+	PYTHONPATH="$(EXAMPLES_PATH)" python3 -m whole_jobs.download
+	PYTHONPATH="$(EXAMPLES_PATH)" PATH="$${XDG_CACHE_HOME:-$$HOME/.cache}/farfork/docker-cli/bin:$$PATH" \
+		./cluster/tests/docker/record.sh python3 -m whole_jobs --farfork "$$(realpath "$${CARGO_TARGET_DIR:-target}/release/farfork")" \
+		--json "$(CURDIR)/target/bench/jobs.json" $(JOBS_ARGS)
+
 bench-network: build guest ## measure guests' transfers and forks with the router, beside taps, into target/bench; needs root (NETWORK_ARGS="--mib 256")
 	@mkdir -p target/bench
 	PYTHONPATH=python python3 bench/network.py "$${CARGO_TARGET_DIR:-target}/release/farfork" \
@@ -269,6 +280,11 @@ chaos: setup-build guest ## start a test cluster, inject rounds of faults, and c
 	@$(PROGRESS) "compiling farfork-chaos" cargo build --profile quick --package farfork --package farfork-chaos --features farfork/testing
 	@target="$${CARGO_TARGET_DIR:-target}/quick" && \
 		"$$target/farfork-chaos" run --new 3 --farfork "$$target/farfork" --report target/chaos $(CHAOS_ARGS)
+
+endurance: build guest ## run forks, branches, checkpoints and jobs on three nodes for an hour, and check that they neither grow nor slow down (ENDURANCE_ARGS="--minutes 12")
+	@mkdir -p target/bench
+	PYTHONPATH=python:bench python3 bench/endurance.py --farfork "$${CARGO_TARGET_DIR:-target}/release/farfork" \
+		--json target/bench/endurance.json $(ENDURANCE_ARGS)
 
 soak: setup setup-lint setup-deploy setup-sdks guest sandboxes wheel ## run all tests, including the long ones, with full iteration counts, for about two hours for each seed; resumable; writes target/soak/soak.json (SEEDS=1 SOAK_ARGS="--only TEXT")
 	@INSPECT='$(INSPECT)' SWE='$(SWE)' ./deploy/setup.sh inspect swe newest-sdks

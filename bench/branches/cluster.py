@@ -217,21 +217,26 @@ class Cluster:
 @contextlib.contextmanager
 def start(options: Setup, guest: Guest, node_count: int = len(NODES), extra_flags: Sequence[str] = ()) -> Iterator[Cluster]:
     """Starts a new cluster, so that the leftovers of one measurement are not freed during the next."""
+    with start_nodes(options, node_count, [*memory_flags(guest, node_count), *extra_flags]) as cluster:
+        provide_template(cluster.program, cluster.socket, guest)
+        cluster.wait_for_copies()
+        cluster.make_template_hot(NEAR)
+        yield cluster
+
+
+@contextlib.contextmanager
+def start_nodes(options: Setup, node_count: int, node_flags: Sequence[str] = ()) -> Iterator[Cluster]:
+    """Starts a new cluster without a template."""
     with tempfile.TemporaryDirectory(prefix="farfork-", dir=options.directory) as directory:
         program = Program(options, Path(directory).absolute())
         data = program.directory / "up"
         flags = ["--nodes", str(node_count), "--cpu", options.cpu, "--no-namespaces"]
-        if not any(flag.startswith("--guest-network") for flag in extra_flags):
+        if not any(flag.startswith("--guest-network") for flag in node_flags):
             flags.append("--no-guest-network")
-        flags += ["--", *memory_flags(guest, node_count), *extra_flags]
-        nodes = json.loads(program.run("up", "--data", data, "--output", "json", *flags))["nodes"]
+        nodes = json.loads(program.run("up", "--data", data, "--output", "json", *flags, "--", *node_flags))["nodes"]
 
         try:
-            provide_template(program, nodes[0]["socket"], guest)
-            cluster = Cluster(program, nodes)
-            cluster.wait_for_copies()
-            cluster.make_template_hot(NEAR)
-            yield cluster
+            yield Cluster(program, nodes)
         except Exception:
             for node in nodes:
                 print(f"log of {node['name']}:", *Path(node["log"]).read_text().splitlines()[-10:], sep="\n  ", file=sys.stderr)

@@ -3,16 +3,37 @@
 import contextlib
 import os
 import re
+import threading
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 # Anonymous, shared and kernel memory. Unlike `MemAvailable`, this does not move with the page cache.
 USED_MEMORY = ("AnonPages", "Shmem", "SUnreclaim", "KernelStack", "PageTables", "Percpu", "VmallocUsed")
+SAMPLE_INTERVAL_S = 0.05
 
 
 def used_bytes() -> int:
     return sum_sizes("/proc/meminfo", USED_MEMORY)
+
+
+@contextlib.contextmanager
+def watch_memory() -> Iterator[list[int]]:
+    """Collects readings of the host's used memory in the background, to catch peaks within operations."""
+    readings = [used_bytes()]
+    done = threading.Event()
+
+    def watch() -> None:
+        while not done.wait(SAMPLE_INTERVAL_S):
+            readings.append(used_bytes())
+
+    thread = threading.Thread(target=watch)
+    thread.start()
+    try:
+        yield readings
+    finally:
+        done.set()
+        thread.join()
 
 
 def attributed_bytes(roots: Iterable[int]) -> int:

@@ -1,9 +1,6 @@
 """Peak memory of a search that keeps few machines: random branches, checkpoints, rollbacks, pauses and moves."""
 
-import contextlib
 import random
-import threading
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from farfork import Checkpoint
@@ -21,7 +18,6 @@ MACHINES_MAX = 7
 # A node removes older checkpoints itself.
 CHECKPOINTS_MAX = 32
 PEAK_MEMORY = condition(1024, " MiB")
-SAMPLE_INTERVAL_S = 0.05
 
 
 @dataclass(eq=False)
@@ -97,7 +93,7 @@ def peak_memory(options: Options, report: Report) -> None:
 
         search = Search(cluster)
         samples = []
-        with watch_memory() as readings:
+        with host.watch_memory() as readings:
             for _ in range(options.operations):
                 search.step()
                 images = sum(value for key, value in cluster.metrics() if key == "farfork_images")
@@ -113,22 +109,3 @@ def peak_memory(options: Options, report: Report) -> None:
     report.add("M10", subject, "host_bytes", [peak], [idle], PEAK_MEMORY)
     report.add("M10", "of that, shared or in the nodes' processes", "attributed_bytes", [peak], [idle], None)
     report.add("M10", "host memory after each operation", "host_bytes", samples, [idle], None)
-
-
-@contextlib.contextmanager
-def watch_memory() -> Iterator[list[int]]:
-    """Collects readings of the host's used memory in the background, to catch peaks within operations."""
-    readings = [host.used_bytes()]
-    done = threading.Event()
-
-    def watch() -> None:
-        while not done.wait(SAMPLE_INTERVAL_S):
-            readings.append(host.used_bytes())
-
-    thread = threading.Thread(target=watch)
-    thread.start()
-    try:
-        yield readings
-    finally:
-        done.set()
-        thread.join()

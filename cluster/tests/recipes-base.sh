@@ -3,16 +3,16 @@
 # mmdebstrap and takes a minute or two.
 # Installing takes up to half an hour on the software CPU, so the base has the recipe's packages already. The exception is
 # numpy: it is in a directory that is the base's only package source, so that one recipe does install packages.
-# usage: recipes-base.sh RECIPE
+# usage: recipes-base.sh DIRECTORY      The directory has the recipe's Dockerfile.
 set -eu
-dockerfile=$(dirname "$0")/../../recipes/$1/Dockerfile
+dockerfile=$1/Dockerfile
 case $(sed -n 's/^ARG BASE=//p' "$dockerfile") in
     debian:12-slim) suite=bookworm ;;
     debian:13-slim) suite=trixie ;;
 esac
 # A recipe lists its packages on the line after `apt-get install`.
 packages=$(sed -n '/apt-get install/{n;s/\\$//;p}' "$dockerfile" | xargs)
-cache=${XDG_CACHE_HOME:-$HOME/.cache}/farfork/recipes/$1
+cache=${XDG_CACHE_HOME:-$HOME/.cache}/farfork/recipes/$(basename "$1")
 made=$cache/$( (echo "$packages" && cat "$0") | sha256sum | cut -c1-16).tar
 if [ ! -e "$made" ]; then
     rm -rf "$cache"

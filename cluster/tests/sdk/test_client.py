@@ -5,6 +5,7 @@ import errno
 import io
 import json
 import os
+import runpy
 import signal
 import socketserver
 import subprocess
@@ -154,6 +155,39 @@ def test_examples(example: str, says: str, tmp_path: Path) -> None:
         [sys.executable, CHECKOUT / f"python/examples/{example}.py"], cwd=tmp_path, text=True
     )
     assert not client.machines()
+
+
+def run_example(name: str, *arguments: str | Path) -> str:
+    before = client.templates()
+    command = [sys.executable, CHECKOUT / f"python/examples/{name}.py", "--template=py", *arguments]
+    output = subprocess.check_output(command, text=True)
+    assert not client.machines() and client.templates() == before
+    return output
+
+
+def test_humaneval_example_counts_only_programs_that_reach_the_end_of_their_tests(tmp_path: Path) -> None:
+    problem = {"task_id": "t/0", "prompt": "def f():\n", "entry_point": "f", "test": "def check(f):\n    assert f() == 1"}
+    samples = [{"task_id": "t/0", "completion": f"    {body}"} for body in ("return 1", "return 2", "raise SystemExit")]
+    (tmp_path / "problems").write_text(json.dumps(problem))
+    (tmp_path / "samples").write_text("\ufeff" + "".join(json.dumps(sample) + "\r\n\r\n" for sample in samples))
+
+    output = run_example("humaneval", tmp_path / "problems", tmp_path / "samples")
+    assert "t/0 failed: AssertionError" in output and output.endswith("1 of 3 programs passed\n"), output
+
+
+def test_large_search_example_finds_the_path_that_replaying_finds() -> None:
+    world = runpy.run_path(str(CHECKOUT / "python/examples/world.py"))["World"]
+
+    def score(path: list[int]) -> Any:
+        replayed = world(4)
+        return [replayed.step(choice) for choice in path][-1]
+
+    path: list[int] = []
+    for _ in range(3):
+        path = max(([*path, choice] for choice in range(4)), key=score)
+
+    output = run_example("large_search", "--ram-mib=192", "--state-mib=4", "--depth=3")
+    assert output == f"score {score(path)} by choosing {path}\n"
 
 
 def test_history() -> None:

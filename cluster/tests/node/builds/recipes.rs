@@ -16,8 +16,10 @@ fn with_forks(name: &str, check: impl FnOnce(&Node, &str, &str)) {
     if !is_root() {
         return println!("SKIPPED: the recipes, whose base needs root");
     }
-    let text = std::fs::read_to_string(format!("{ROOT}/recipes/{name}/Dockerfile")).unwrap();
-    let made = Command::new("flock").args([ROOT, &format!("{ROOT}/cluster/tests/recipes-base.sh"), name]).output().unwrap();
+    let directory = format!("{ROOT}/recipes/{name}");
+    let text = std::fs::read_to_string(format!("{directory}/Dockerfile")).unwrap();
+    let script = format!("{ROOT}/cluster/tests/recipes-base.sh");
+    let made = Command::new("flock").args([ROOT, &script, &directory]).output().unwrap();
     assert!(made.status.success(), "{made:?}");
     let (images, node) = (Images::start(false), linux::node(&[]));
     let debian = std::fs::read(String::from_utf8(made.stdout).unwrap().trim()).unwrap();

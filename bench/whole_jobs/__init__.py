@@ -1,0 +1,1 @@
+"""Benchmark of three whole jobs, beside Docker. docs/performance/jobs.md has the method."""

@@ -1,0 +1,35 @@
+"""Runs in the guest while its template is built: starts PostgreSQL, connects to it, and warms it up.
+
+Each fork continues from there, with its own copy of the server and of this open connection.
+"""
+
+import subprocess
+
+import psycopg2
+
+LOAD = "SELECT pg_prewarm(oid) FROM pg_class WHERE relnamespace = 'public'::regnamespace"
+# The first statement of each kind reads parts of the server's program and catalogs from disk. This saves every test that work.
+WARM_UP = """
+BEGIN;
+ALTER TABLE orders ADD COLUMN unused boolean;
+UPDATE customers SET balance = (SELECT sum(amount) FROM orders WHERE customer = 2) WHERE id = 2;
+DELETE FROM orders WHERE id = 1;
+INSERT INTO orders VALUES (0, 2, 0, '');
+ROLLBACK;
+SELECT 1;
+"""
+
+subprocess.run(["pg_ctlcluster", "15", "main", "start"], stdin=subprocess.DEVNULL, check=True)
+connection = psycopg2.connect(user="postgres", dbname="shop")
+connection.autocommit = True
+
+
+def query(statements: str) -> object:
+    """Runs SQL statements, and returns the first value of the last one."""
+    with connection.cursor() as cursor:
+        cursor.execute(statements)
+        return cursor.fetchone()[0]
+
+
+query(LOAD)
+query(WARM_UP)
