@@ -112,7 +112,7 @@ def disk_bytes(directory: Path) -> int:
     return total
 
 
-def run(workload: Workload, period_s: float) -> list[list[Sample]]:
+def run(workload: Workload, period_s: float, file: Path | None) -> list[list[Sample]]:
     periods: list[list[Sample]] = []
     for number in range(1, PERIODS + 1):
         deadline = time.monotonic() + period_s
@@ -121,6 +121,8 @@ def run(workload: Workload, period_s: float) -> list[list[Sample]]:
             samples.append(workload.round())
 
         periods.append(samples)
+        if file:
+            file.write_text(json.dumps(periods))
         print(f"period {number} of {PERIODS}: {len(samples)} rounds", file=sys.stderr, flush=True)
     return periods
 
@@ -153,10 +155,8 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as templates:
         setup = Setup(options.farfork, options.cpu, options.user, GUESTS, Path(templates), None)
         with clusters.start(setup, clusters.python_guest(RAM_MIB)) as cluster:
-            periods = run(Workload(cluster, options.seed), options.minutes * 60 / PERIODS)
+            periods = run(Workload(cluster, options.seed), options.minutes * 60 / PERIODS, options.json)
 
-    if options.json:
-        options.json.write_text(json.dumps(periods))
     return 0 if report(periods[1], periods[-1]) else 1
 
 

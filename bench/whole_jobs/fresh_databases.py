@@ -22,8 +22,9 @@ DISK_MIB = 2048
 PROGRAMS = "/usr/lib/postgresql/15/bin"
 PSQL = f"{PROGRAMS}/psql --quiet --tuples-only --no-align --username=postgres --set=ON_ERROR_STOP=1"
 SERVER = f"{PROGRAMS}/postgres --config-file=/etc/postgresql/15/main/postgresql.conf"
+IS_READY = "grep -qs ready /var/lib/postgresql/15/main/postmaster.pid"
 # `pg_ctl` would notice the server only at its next poll, after 100 ms.
-START = f"{SERVER} 2>/dev/null & until grep -qs ready /var/lib/postgresql/15/main/postmaster.pid; do sleep 0.005; done"
+START = f"{SERVER} & until {IS_READY}; do kill -0 $! || exit; sleep 0.005; done"
 # Runs each test in a copy of the database. The arguments are the number of tests at once, and the tests.
 COPIES = f"""
 {START}

@@ -29,7 +29,7 @@ def parse(jobs: list[str]) -> Options:
     add = parser.add_argument
     add("--farfork", type=Path, required=True, help="the program to measure")
     add("--jobs", nargs="+", choices=jobs, default=jobs, help="jobs to measure (default: all)")
-    add("--samples", type=at_least(1), default=5, help="runs of each job with each method (default: 5)")
+    add("--samples", type=at_least(1), default=3, help="runs of each job with each method (default: 3)")
     add("--at-once", type=at_least(1), default=at_once, help="containers that run at once (default: two for each core)")
     add("--cpu", choices=["soft", "kvm"], default="soft", help="CPU back end (default: soft)")
     add("--user", help="run the node as this user, and therefore without cgroups; needs root")

@@ -3,14 +3,18 @@
 Nothing is saved, loaded or replayed, and the branches share all memory that their steps do not change.
 
 python3 large_search.py
+
+It saves a temporary template, which needs a user with the level `admin`.
 """
 
 import argparse
+import contextlib
+import uuid
 from pathlib import Path
 
 import farfork
 
-TEMPLATE = "world"
+TEMPLATE = f"world-{uuid.uuid4().hex[:8]}"
 WORLD = Path(__file__).with_name("world.py").read_text()
 DEPTH = 10
 CHOICES = 4
@@ -27,21 +31,22 @@ def prepare(client: farfork.Client, base: str = "python", ram_mib: int = RAM_MIB
 def search(client: farfork.Client, depth: int = DEPTH) -> tuple[list[int], int]:
     """Returns the best choice of each level, and the last score."""
     path: list[int] = []
-    (best,) = client.fork(TEMPLATE, lifetime=600)
-    for _ in range(depth):
-        with farfork.Machines([best]):
-            children = best.branch(CHOICES, lifetime=600)
+    score = 0
+    with contextlib.ExitStack() as cleanup:
+        (best,) = cleanup.enter_context(client.fork(TEMPLATE, lifetime=600))
+        for _ in range(depth):
+            children = cleanup.enter_context(best.branch(CHOICES, lifetime=600))
+            best.kill()
 
-        scores = try_steps(children)
-        path.append(scores.index(max(scores)))
-        (best,) = children.keep(children[path[-1]])
-
-    best.kill()
-    return path, max(scores)
+            scores = try_steps(children)
+            score = max(scores)
+            path.append(scores.index(score))
+            (best,) = children.keep(children[path[-1]])
+    return path, score
 
 
 def try_steps(children: farfork.Machines) -> list[int]:
-    """Takes another step in each machine, and returns the scores."""
+    """Takes a different step in each machine, and returns the scores."""
     return children.map(lambda child: child.eval(f"world.step({children.index(child)})"))
 
 

@@ -9,7 +9,7 @@ SAMPLE_BYTES = 4096
 
 class World:
     def __init__(self, size_mib: int) -> None:
-        # Each block is another part of the noise, so no two pages are equal and none can be compressed.
+        # Each block is another part of the noise, so no two pages are equal, and no single page can be compressed.
         noise = random.Random(0).randbytes(2 * STEP_BYTES)
         self.state = bytearray(size_mib * STEP_BYTES)
         for block in range(size_mib):

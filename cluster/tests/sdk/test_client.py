@@ -167,12 +167,14 @@ def run_example(name: str, *arguments: str | Path) -> str:
 
 def test_humaneval_example_counts_only_programs_that_reach_the_end_of_their_tests(tmp_path: Path) -> None:
     problem = {"task_id": "t/0", "prompt": "def f():\n", "entry_point": "f", "test": "def check(f):\n    assert f() == 1"}
-    samples = [{"task_id": "t/0", "completion": f"    {body}"} for body in ("return 1", "return 2", "raise SystemExit")]
+    bodies = ["return 1", "return 2", "raise SystemExit", "return 1" + " " * 40_000]
+    samples = [{"task_id": "t/0", "completion": f"    {body}"} for body in bodies]
     (tmp_path / "problems").write_text(json.dumps(problem))
     (tmp_path / "samples").write_text("\ufeff" + "".join(json.dumps(sample) + "\r\n\r\n" for sample in samples))
 
     output = run_example("humaneval", tmp_path / "problems", tmp_path / "samples")
-    assert "t/0 failed: AssertionError" in output and output.endswith("1 of 3 programs passed\n"), output
+    assert "t/0 failed: AssertionError" in output and "too long" in output, output
+    assert output.endswith("1 of 4 programs passed\n"), output
 
 
 def test_large_search_example_finds_the_path_that_replaying_finds() -> None:

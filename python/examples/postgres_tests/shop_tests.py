@@ -3,6 +3,9 @@
 The tests commit their changes, and even change the schema, so a rollback could not keep them apart.
 
 python3 shop_tests.py
+
+The first run builds the template `shop`, which stays for later runs. That needs a user with the level `admin`, and nodes
+that reach Docker Hub and Debian's mirror. On the software CPU, installing PostgreSQL takes many minutes.
 """
 
 import sys
@@ -16,7 +19,7 @@ MAIN = "env PYTHONPATH=/shop python3 /usr/lib/farfork/main.py database"
 RAM_MIB = 512
 TESTS = 100
 
-# Closes one customer's account. The last value is right only on a database that no other test has used.
+# Closes one customer's account. It fails on a database that another test has used, which has the column and order 0 already.
 TEST = """
 BEGIN;
 ALTER TABLE customers ADD COLUMN closed boolean;
@@ -49,8 +52,10 @@ def main() -> None:
         if result.stdout == f"{value}\n":
             passed += 1
         else:
-            print(f"test {result.task} failed: expected {value}, got", result.stdout, result.stderr, result.detail or "")
+            print(f"test {result.task} failed: expected {value}, got", result.stdout, result.stderr, result.reason or "")
+
     print(passed, "of", TESTS, "tests passed")
+    sys.exit(0 if passed == TESTS else 1)
 
 
 if __name__ == "__main__":
