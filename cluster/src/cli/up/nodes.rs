@@ -11,6 +11,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use rustix::io::Errno;
 use rustix::process::Pid;
 use types::NodeId;
 
@@ -36,6 +37,8 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Number of times that `up` starts a node again because another program has taken its port.
+const PORT_RETRIES_MAX: usize = 5;
 /// Number of bytes read from the end of a log to find its last line.
 const LOG_TAIL_BYTES: u64 = 16 << 10;
 /// The variable for `farfork node --guest-network`. Its range is divided among the nodes.
@@ -70,6 +73,29 @@ impl<'a> Nodes<'a> {
     pub(super) async fn bring_up(&mut self) -> Result<(), CliError> {
         self.check_none_revoked()?;
 
+        // A port that was free when it was chosen can be taken before its node binds it, even by an outgoing connection.
+        for _ in 0..PORT_RETRIES_MAX {
+            let outcome = self.start_missing().await;
+            let Some(index) = outcome.as_ref().err().and_then(|error| self.node_with_taken_port(error)) else {
+                return outcome;
+            };
+
+            self.started.remove(&index);
+            self.state.nodes[index].process = None;
+        }
+        self.start_missing().await
+    }
+
+    /// Returns the node that has exited with this error, if the cause is that its loopback port was taken.
+    fn node_with_taken_port(&self, error: &CliError) -> Option<usize> {
+        let Some(UpError::Exited { name, said, .. }) = error.downcast_ref() else { return None };
+        let index = self.state.nodes.iter().position(|node| node.name.as_str() == name)?;
+
+        let cause = format!("{} failed: {}", self.state.nodes[index].address, io::Error::from(Errno::ADDRINUSE));
+        (!self.state.is_isolated && said.ends_with(&cause)).then_some(index)
+    }
+
+    async fn start_missing(&mut self) -> Result<(), CliError> {
         let count = self.state.nodes.len();
         let progress = Progress::start(format!("{count} nodes: network"));
         if self.state.running()? == 0 {

@@ -234,6 +234,31 @@ fn cluster_survives_taken_ports_and_the_loss_of_its_first_node() {
 }
 
 #[test]
+fn node_gets_another_port_if_its_own_is_taken_during_startup() {
+    // The first node creates the cluster, and the second joins it.
+    for node in [0, 1] {
+        // An attempt does not count if the node has bound its port before the test.
+        let is_tested = (0..5).any(|_| {
+            let local = Local::new();
+            let mut up = local.command(&["up", "--nodes", "2", "--no-namespaces"]);
+            let up = up.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+
+            // `up` has checked the ports when it starts the first node.
+            eventually("a node was started", || local.state()["nodes"][0]["process"]["pid"].is_number());
+            let address = local.state()["nodes"][node]["address"].clone();
+            let taken = UdpSocket::bind(address.as_str().unwrap());
+
+            let said = CliOutput::of(up.wait_with_output().unwrap());
+            assert_eq!(said.code, Some(0), "{said:?}");
+            local.voter_ids(2);
+            assert_eq!(local.state()["nodes"][node]["address"] != address, taken.is_ok());
+            taken.is_ok()
+        });
+        assert!(is_tested, "node {node} always bound its port first");
+    }
+}
+
+#[test]
 fn down_reports_the_machines_that_it_kills_or_loses() {
     let local = Local::new();
     local.json(&["up", "--nodes", "1", "--no-namespaces"]);
