@@ -3,11 +3,12 @@
 use std::ffi::OsStr;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result};
+use chaos::launcher::NodeProcess;
 use serde_json::Value;
 use vm::probe::COMMAND_TIMEOUT;
 
@@ -45,13 +46,19 @@ pub(crate) fn with_spare_children(program: &Path) -> Command {
 
 /// Settings of all nodes. A template stays on the node that made it, and a hot image stays hot between samples. No child is forked
 /// before its request. Releases without these settings ignore the variables, and a flag overrides them.
-pub(crate) const ENVIRONMENT: [(&str, &str); 3] =
+const ENVIRONMENT: [(&str, &str); 3] =
     [(SPARE_CHILDREN, "0"), ("FARFORK_TEMPLATE_COPIES", "1"), ("FARFORK_IMAGE_IDLE_TIMEOUT", "24h")];
+
+/// Gives a command the settings of all nodes, and lets it log only errors by default.
+pub(crate) fn set_environment(command: &mut Command) {
+    command.envs(ENVIRONMENT).stdin(Stdio::null());
+    command.env("FARFORK_LOG", std::env::var_os("FARFORK_LOG").unwrap_or_else(|| "error".into()));
+}
 
 /// A `farfork node` process, and a connection to its API socket.
 pub(crate) struct Daemon {
     /// The daemon's process and data directory, if this process started it.
-    own: Option<(Child, tempfile::TempDir)>,
+    own: Option<(NodeProcess, tempfile::TempDir)>,
     socket: PathBuf,
     connection: UnixStream,
     used: Instant,
@@ -75,32 +82,14 @@ impl Daemon {
         more: impl IntoIterator<Item = S>,
     ) -> Result<Self> {
         let socket = socket_in(&directory);
-        let mut child = command
-            .arg("node")
-            .arg("--data")
-            .arg(directory.path().join("data"))
-            .arg("--socket")
-            .arg(&socket)
-            .args(more)
-            .envs(ENVIRONMENT)
-            .env("FARFORK_LOG", std::env::var_os("FARFORK_LOG").unwrap_or_else(|| "error".into()))
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .spawn()
-            .with_context(|| format!("starting {command:?} (build farfork, or name it with --farfork PATH)"))?;
-        let started = Instant::now();
-        let connection = loop {
-            if let Ok(connection) = UnixStream::connect(&socket) {
-                break connection;
-            }
-            if let Some(status) = child.try_wait()? {
-                return Err(anyhow!("{command:?} exited with {status}"));
-            }
-            ensure!(started.elapsed() < COMMAND_TIMEOUT, "timed out waiting for the daemon's socket");
-            std::thread::sleep(Duration::from_millis(5));
-        };
-        connection.set_read_timeout(Some(timeout()))?;
-        Ok(Self { own: Some((child, directory)), socket, connection, used: Instant::now() })
+        set_environment(&mut command);
+
+        let process = NodeProcess::spawn(command, &directory.path().join("data"), &socket, more);
+        let mut process = process.context("build farfork, or name it with --farfork PATH")?;
+        process.wait_for_socket(COMMAND_TIMEOUT)?;
+
+        let connection = connect(&socket)?;
+        Ok(Self { own: Some((process, directory)), socket, connection, used: Instant::now() })
     }
 
     /// Connects to a daemon that is already running.
@@ -115,7 +104,7 @@ impl Daemon {
     }
 
     pub(crate) fn pid(&self) -> Result<u32> {
-        Ok(self.own.as_ref().context("the daemon was not started by this process")?.0.id())
+        Ok(self.own.as_ref().context("the daemon was not started by this process")?.0.pid())
     }
 
     /// Opens an additional connection to the daemon's API socket.
@@ -145,9 +134,8 @@ impl Daemon {
 
     /// Kills the daemon with SIGKILL.
     pub(crate) fn kill(&mut self) -> Result<()> {
-        let (child, _) = self.own.as_mut().context("the daemon was not started by this process")?;
-        child.kill()?;
-        child.wait()?;
+        let (process, _) = self.own.as_mut().context("the daemon was not started by this process")?;
+        process.kill();
         Ok(())
     }
 }
@@ -164,16 +152,8 @@ fn socket_in(directory: &tempfile::TempDir) -> PathBuf {
 
 impl Drop for Daemon {
     fn drop(&mut self) {
-        let Some((child, _)) = &mut self.own else { return };
-        // On SIGTERM the node stops its machines and removes its cgroups. It is killed if it does not exit in time.
-        if let (Ok(None), Some(pid)) = (child.try_wait(), rustix::process::Pid::from_raw(child.id().cast_signed())) {
-            rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap_or_default();
+        if let Some((process, _)) = &mut self.own {
+            process.stop(COMMAND_TIMEOUT);
         }
-        let started = Instant::now();
-        while matches!(child.try_wait(), Ok(None)) && started.elapsed() < COMMAND_TIMEOUT {
-            std::thread::sleep(Duration::from_millis(10));
-        }
-        child.kill().unwrap_or_default();
-        child.wait().map(drop).unwrap_or_default();
     }
 }

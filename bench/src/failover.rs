@@ -1,13 +1,13 @@
 //! Row C4: the leader of three real nodes on loopback is killed. Measures the time until a new leader serves a linearizable
 //! read, and until the dead node is declared lost, which is when its tasks are placed again.
 
-use std::net::UdpSocket;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use chaos::launcher::{self, NodeProcess};
 use chaos::relay::{Config, Direction, Impairment, Relay};
 use serde_json::Value;
 
@@ -27,21 +27,12 @@ pub(crate) struct Nodes {
     environment: Vec<(String, String)>,
     /// More arguments for the nodes that start from now on.
     pub(crate) arguments: &'static [&'static str],
+    /// Declared before the directory, so that the nodes are killed before it is removed.
+    running: Vec<Option<NodeProcess>>,
     directory: tempfile::TempDir,
     addresses: Vec<String>,
     /// The relays through which other nodes reach each node, if there are any.
     relays: Vec<Relay>,
-    running: Vec<Option<Child>>,
-}
-
-impl Drop for Nodes {
-    fn drop(&mut self) {
-        for child in self.running.iter_mut().flatten() {
-            // Use SIGKILL: this benchmark started the nodes, and their data is temporary.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
 }
 
 impl Nodes {
@@ -83,7 +74,7 @@ impl Nodes {
         count: usize,
         environment: Vec<(String, String)>,
     ) -> Result<Self> {
-        let free = || Ok(UdpSocket::bind("127.0.0.1:0")?.local_addr()?.to_string());
+        let free = || Ok(launcher::free_address()?.to_string());
         Ok(Self {
             program,
             cpu,
@@ -102,7 +93,7 @@ impl Nodes {
 
     fn form_cluster(self) -> Result<Self> {
         let (count, mut nodes) = (self.running.len(), self);
-        nodes.offline(0, &["cluster", "init", "--name", "node-0", "--advertise", &nodes.advertised(0)])?;
+        launcher::init_cluster(nodes.command(), &nodes.data(0), "node-0", &nodes.advertised(0))?;
         nodes.run(0)?;
         for index in 1..count {
             let name = format!("node-{index}");
@@ -111,7 +102,7 @@ impl Nodes {
                 Ok(nodes.request(0, "POST", "/v1/cluster/tokens", &body).ok())
             })?;
             let token = token["token"].as_str().context("the response has no token")?.to_owned();
-            nodes.offline(index, &["cluster", "join", &token])?;
+            launcher::join_cluster(nodes.command(), &nodes.data(index), &token)?;
             nodes.run(index)?;
         }
         nodes.settle()?;
@@ -121,9 +112,8 @@ impl Nodes {
     fn command(&self) -> Command {
         let mut command = Command::new(&self.program);
         command.env("FARFORK_CA_PASSPHRASE_FILE", self.directory.path().join("passphrase"));
-        command.envs(self.cpu.map(|cpu| ("FARFORK_CPU", cpu))).envs(daemon::ENVIRONMENT).envs(self.environment.clone());
-        command.env("FARFORK_LOG", std::env::var_os("FARFORK_LOG").unwrap_or_else(|| "error".into()));
-        command.stdin(Stdio::null()).stdout(Stdio::null());
+        daemon::set_environment(&mut command);
+        command.envs(self.cpu.map(|cpu| ("FARFORK_CPU", cpu))).envs(self.environment.clone());
         command
     }
 
@@ -135,33 +125,26 @@ impl Nodes {
         self.directory.path().join(format!("{index}.sock"))
     }
 
-    fn offline(&self, index: usize, arguments: &[&str]) -> Result<()> {
-        let status = self.command().args(arguments).arg("--data").arg(self.data(index)).status()?;
-        ensure!(status.success(), "{arguments:?} exited with {status}");
-        Ok(())
-    }
-
     pub(crate) fn directory(&self) -> &Path {
         self.directory.path()
     }
 
     /// Returns the PIDs of the running nodes.
     pub(crate) fn pids(&self) -> impl Iterator<Item = u32> {
-        self.running.iter().flatten().map(Child::id)
+        self.running.iter().flatten().map(NodeProcess::pid)
     }
 
     pub(crate) fn run(&mut self, index: usize) -> Result<()> {
-        let mut command = self.command();
-        command.arg("node").arg("--data").arg(self.data(index)).arg("--socket").arg(self.socket(index));
-        command.arg("--advertise").arg(self.advertised(index));
-        self.running[index] = Some(command.arg("--listen").arg(&self.addresses[index]).args(self.arguments).spawn()?);
+        let advertised = self.advertised(index);
+        let addresses = ["--advertise", &advertised, "--listen", &self.addresses[index]];
+        let flags = addresses.iter().chain(self.arguments);
+
+        self.running[index] = Some(NodeProcess::spawn(self.command(), &self.data(index), &self.socket(index), flags)?);
         Ok(())
     }
 
     pub(crate) fn kill(&mut self, index: usize) -> Result<()> {
-        let mut child = self.running[index].take().context("the node is not running")?;
-        child.kill()?;
-        child.wait()?;
+        self.running[index].take().context("the node is not running")?.kill();
         Ok(())
     }
 

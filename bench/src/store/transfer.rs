@@ -121,7 +121,7 @@ impl Drop for Registry {
 /// then forks.
 fn from_registry(lab: &Lab) -> Result<Result<Vec<Sample>, String>> {
     let directory = tempfile::tempdir()?;
-    let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+    let address = chaos::launcher::free_address()?;
     let storage = json!({"filesystem": {"rootdirectory": directory.path().join("data")}});
     // JSON is valid YAML.
     let config = json!({"version": 0.1, "storage": storage, "http": {"addr": address.to_string()}});

@@ -1,10 +1,10 @@
 //! Nodes on older kernels, in containers, and on hosts that cannot run machines.
 
 use std::fs;
-use std::net::UdpSocket;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use chaos::launcher;
 use serde_json::Value;
 use vm::harness::kernels;
 
@@ -110,12 +110,8 @@ impl RootlessContainer {
     fn node(&self, capabilities: &str) -> Node {
         let home = tempfile::tempdir().unwrap();
         std::os::unix::fs::chown(home.path(), Some(Self::FIRST_ID), Some(Self::FIRST_ID)).unwrap();
-        let address = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
-
-        let mut init = self.farfork(capabilities, home.path());
-        init.args(["cluster", "init", "--name", "rootless", "--advertise", &address, "--data", "data"]);
-        let output = CliOutput::of(init.output().unwrap());
-        assert_eq!(output.code, Some(0), "{output:?}");
+        let address = launcher::free_address().unwrap().to_string();
+        launcher::init_cluster(self.farfork(capabilities, home.path()), Path::new("data"), "rootless", &address).unwrap();
 
         // The test's own user has the overflow ID in the container.
         let command = self.farfork(capabilities, home.path());

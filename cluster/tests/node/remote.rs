@@ -1,6 +1,5 @@
 //! Remote forks between two node processes with fake engines.
 
-use std::net::UdpSocket;
 use std::process::Stdio;
 use std::sync::Arc;
 
@@ -42,7 +41,7 @@ fn image_of(node: &Node, more: &[&str]) -> String {
 
 /// Returns a loopback address with no listener.
 fn nowhere() -> String {
-    UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
+    chaos::launcher::free_address().unwrap().to_string()
 }
 
 fn refused(said: &CliOutput, exit: i32, code: &str) {

@@ -10,7 +10,7 @@ use std::thread;
 
 use vm::harness;
 
-use crate::support::{CliOutput, Node, PROGRAM};
+use crate::support::{Node, PROGRAM};
 
 /// Number of generated requests per operation, in addition to the boundary cases.
 const EXAMPLES_QUICK: u64 = 10;
@@ -49,12 +49,8 @@ fn real_cluster_responses_match_the_description() {
         command.env("FARFORK_CA_PASSPHRASE_FILE", &passphrase).stdin(Stdio::null());
         command
     };
-    let port = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let address = format!("127.0.0.1:{port}");
-    let mut init = command();
-    init.args(["cluster", "init", "--name", "node-1", "--advertise", &address, "--data"]).arg(directory.path().join("data"));
-    let said = CliOutput::of(init.output().unwrap());
-    assert_eq!(said.code, Some(0), "{said:?}");
+    let address = chaos::launcher::free_address().unwrap().to_string();
+    chaos::launcher::init_cluster(command(), &directory.path().join("data"), "node-1", &address).unwrap();
     let node = Node::start_by(command(), directory, &["--listen", &address]);
     crate::support::eventually("the node is leader", || node.cli(&["node", "ls"]).code == Some(0));
     let without = [("machines_fork", "it would start tens of thousands of machines"), ("machines_branch", "the same")];

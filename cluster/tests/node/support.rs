@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use chaos::launcher::NodeProcess;
 use node::fake::FakeEngine;
 use node::quic::Credentials;
 use node::{DataDirectory, Service};
@@ -27,7 +28,7 @@ const TEMPLATE_COPIES: &str = "FARFORK_TEMPLATE_COPIES";
 pub(crate) struct Node {
     directory: Option<TempDir>,
     pub(crate) socket: PathBuf,
-    child: Child,
+    process: NodeProcess,
 }
 
 impl Node {
@@ -64,19 +65,17 @@ impl Node {
     /// Starts a node with this command, which runs `farfork`, for example in a network namespace.
     pub(crate) fn start_by(mut command: Command, directory: TempDir, more: &[&str]) -> Self {
         let socket = directory.path().join("run/farfork.sock");
-        let log = File::create(directory.path().join("log")).unwrap();
-        command.arg("node").arg("--data").arg(directory.path().join("data"));
-        command.arg("--socket").arg(&socket).args(more).stdout(Stdio::null()).stderr(log);
+        let log = directory.path().join("log");
+        command.stderr(File::create(&log).unwrap());
         for (variable, default) in [(CPU, vm::harness::backend().to_string()), (TEMPLATE_COPIES, "1".to_owned())] {
             if !command.get_envs().any(|(name, _)| name == variable) {
                 command.env(variable, default);
             }
         }
-        let mut node = Self { child: command.spawn().unwrap(), directory: Some(directory), socket };
-        eventually("the node is ready", || {
-            let ended = node.child.try_wait().unwrap();
-            node.log().contains("ready") || ended.is_some_and(|status| panic!("the node exited with {status}"))
-        });
+
+        let process = NodeProcess::spawn(command, &directory.path().join("data"), &socket, more).unwrap();
+        let mut node = Self { process, directory: Some(directory), socket };
+        node.process.wait_until(DEADLINE, || std::fs::read_to_string(&log).unwrap().contains("ready")).unwrap();
         node
     }
 
@@ -87,8 +86,7 @@ impl Node {
 
     /// Kills the node as in a crash, and returns its directory.
     pub(crate) fn crash(mut self) -> TempDir {
-        self.child.kill().unwrap();
-        self.child.wait().unwrap();
+        self.process.kill();
         self.directory.take().unwrap()
     }
 
@@ -97,7 +95,7 @@ impl Node {
     }
 
     pub(crate) fn pid(&self) -> rustix::process::Pid {
-        rustix::process::Pid::from_child(&self.child)
+        rustix::process::Pid::from_raw(self.process.pid().cast_signed()).unwrap()
     }
 
     pub(crate) fn signal(&self, signal: rustix::process::Signal) {
@@ -105,7 +103,7 @@ impl Node {
     }
 
     pub(crate) fn wait(&mut self) -> ExitStatus {
-        wait(&mut self.child)
+        self.process.wait_for_exit(DEADLINE).expect("timed out waiting until the node exits")
     }
 
     /// Returns a `farfork` command that connects to this node.
@@ -141,14 +139,13 @@ impl Node {
     }
 
     pub(crate) fn descriptors(&self) -> usize {
-        std::fs::read_dir(format!("/proc/{}/fd", self.child.id())).unwrap().count()
+        std::fs::read_dir(format!("/proc/{}/fd", self.process.pid())).unwrap().count()
     }
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.process.kill();
         if let Some(directory) = &self.directory {
             remove_groups(&directory.path().join("data"));
         }

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use api::client::{ClientError, RawClient, Target};
 use api::wire::{ClusterAnswer, NodeAnswer, Role, ScrubAnswer, StoreAnswer, TokenAnswer, TokenRequest};
+use chaos::launcher::LocalCluster;
 use hyper::StatusCode;
 use serde::Deserialize;
 use tokio::time::{sleep, timeout};
@@ -174,10 +175,8 @@ impl Cluster {
         let Starter::Up(directory) = &self.starter else {
             bail!("cannot set environment variables for nodes that systemd starts")
         };
-        let mut command = Command::new(&self.program);
-        // The user's contexts stay as they are.
-        command.env("FARFORK_CONFIG", directory.join("chaos-config.toml"));
-        Running::start(command.arg("up").arg("--data").arg(directory).envs(&self.environment).envs(more), "")
+        let cluster = LocalCluster { directory: directory.clone(), config: directory.join("chaos-config.toml") };
+        Running::start(cluster.command(&self.program, &["up"]).envs(&self.environment).envs(more), "")
     }
 
     /// Makes a node that has lost its data join the cluster again.

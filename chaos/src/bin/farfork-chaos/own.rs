@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
+use chaos::launcher::LocalCluster;
 use rustix::process::geteuid;
 use tempfile::TempDir;
 
@@ -124,11 +125,8 @@ impl Own {
     }
 
     fn up(&self, arguments: &[&str], environment: &BTreeMap<String, String>) -> Result<()> {
-        let mut command = Command::new(&self.program);
-        command.args(arguments).arg("--data").arg(self.place()).envs(environment);
-        // The user's contexts stay as they are.
-        command.env("FARFORK_CONFIG", self.directory.path().join("config.toml"));
-        let output = command.stdin(Stdio::null()).output();
+        let cluster = LocalCluster { directory: self.place(), config: self.directory.path().join("config.toml") };
+        let output = cluster.command(&self.program, arguments).envs(environment).output();
         let output = output.with_context(|| format!("failed to run {}", self.program.display()))?;
         let stderr = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "`farfork {}` failed: {}", arguments.join(" "), stderr.trim());

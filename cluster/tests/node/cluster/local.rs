@@ -4,6 +4,7 @@ use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use chaos::launcher::LocalCluster;
 use chaos::network::Network;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -24,9 +25,9 @@ impl Local {
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(PROGRAM);
-        command.args(arguments).args(["--output", "json", "--data"]).arg(self.path()).stdin(Stdio::null());
-        command.env("FARFORK_CONFIG", self.0.path().join("config.toml"));
+        let cluster = LocalCluster { directory: self.path(), config: self.0.path().join("config.toml") };
+        let mut command = cluster.command(Path::new(PROGRAM), arguments);
+        command.args(["--output", "json"]);
         // These clusters run in the host's network namespace, whose firewall the tests leave alone.
         command.env(CPU, vm::harness::backend().to_string()).env("FARFORK_NO_GUEST_NETWORK", "1");
         command

@@ -1,9 +1,9 @@
 //! Test fixture for clusters. As root, each host has its own network namespace; otherwise all hosts share loopback.
 
-use std::io::Write;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use chaos::launcher;
 use chaos::network::Network;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -107,8 +107,7 @@ impl Cluster {
             if network.is_isolated() {
                 return 17_117 + u16::try_from(host).unwrap();
             }
-            let address = (network.host(host).address(), 0);
-            network.host(host).run_in(|| std::net::UdpSocket::bind(address).unwrap().local_addr().unwrap().port())
+            launcher::free_address().unwrap().port()
         };
         let ports = (0..hosts).map(port).collect();
         let directories = (0..hosts).map(|_| Some(tempfile::tempdir().unwrap())).collect();
@@ -195,8 +194,7 @@ impl Cluster {
 
     pub(crate) fn init(&mut self, host: usize) {
         let name = format!("node-{host}");
-        let said = self.offline(host, &["cluster", "init", "--name", &name, "--advertise", &self.address(host)]);
-        assert_eq!(said.code, Some(0), "{said:?}");
+        launcher::init_cluster(self.command(host), &self.directory(host).join("data"), &name, &self.address(host)).unwrap();
         self.start(host);
         eventually("the first node is leader", || self.node(host).cli(&["node", "ls"]).code == Some(0));
     }
@@ -209,13 +207,7 @@ impl Cluster {
 
     /// Like `add_node`, with a given token.
     pub(crate) fn join_with(&mut self, host: usize, token: &str) {
-        // Pass the token on stdin, as an administrator of a shared host would.
-        let data = self.directory(host).join("data");
-        let mut join = self.command(host);
-        join.args(["cluster", "join", "-", "--data"]).arg(data).stdin(Stdio::piped()).stdout(Stdio::null());
-        let mut join = join.spawn().unwrap();
-        writeln!(join.stdin.take().unwrap(), "{token}").unwrap();
-        assert!(join.wait().unwrap().success());
+        launcher::join_cluster(self.command(host), &self.directory(host).join("data"), token).unwrap();
         self.start(host);
     }
 

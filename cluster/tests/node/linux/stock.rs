@@ -96,8 +96,8 @@ fn real_debian_with_nginx_serves_and_grades_a_job_over_the_network() {
     let path = |name: &str| work.path().join(name).to_str().unwrap().to_owned();
     let address = format!("{}:7117", host.address());
     let mut init = host.command(PROGRAM);
-    init.args(["cluster", "init", "--name", "node-1", "--advertise", &address, "--data"]).arg(home.path().join("data"));
-    assert!(init.env("FARFORK_CA_PASSPHRASE_FILE", path("passphrase")).status().unwrap().success());
+    init.env("FARFORK_CA_PASSPHRASE_FILE", path("passphrase"));
+    chaos::launcher::init_cluster(init, &home.path().join("data"), "node-1", &address).unwrap();
     let flags = [&cpu(), "--listen", &address, "--guest-network=10.90.0.0/24", "--guest-nat", "--guest-dns=127.0.0.1:5353"];
     let node = host.run_in(|| Node::start_in(home, &flags));
     in_time("the node is leader", || node.cli(&["node", "ls"]).code == Some(0));
