@@ -176,11 +176,16 @@ impl Planner<'_> {
         layers.sort_by_key(|layer| layer.used_bytes * 1000 / layer.size_bytes);
 
         let budget_extents = usize::try_from(budget_extents).expect("64-bit host");
+        let allowance_bytes = self.policy.slack_bytes / 2;
         let mut extents = Vec::new();
         for layer in layers {
-            if wasted_bytes <= self.policy.slack_bytes / 2 + used_bytes / 4 {
-                break;
+            // Small steps leave layers that are almost unused. These are cheap to free, however large the image is.
+            let is_cheap = 4 * layer.used_bytes < layer.size_bytes && layer.used_bytes <= allowance_bytes;
+            let limit_bytes = if is_cheap { allowance_bytes } else { allowance_bytes + used_bytes / 4 };
+            if wasted_bytes <= limit_bytes {
+                continue;
             }
+
             wasted_bytes -= layer.size_bytes - layer.used_bytes;
             let runs = self.map.runs().iter().filter(|run| run.source == Source::Layer(layer.index));
             let remaining = runs.flat_map(types::Run::extents).filter(|extent| !replaced.contains(extent));

@@ -143,6 +143,26 @@ fn chain_of_branches_keeps_little_beside_its_tip() {
 }
 
 #[test]
+fn small_steps_of_a_large_machine_do_not_keep_their_layers() {
+    const SCRATCH_PAGES: u64 = 512;
+    let pool = pool();
+    let machine = filled_machine(&pool);
+    let mut image = freeze(&machine);
+
+    // Each step overwrites all of the previous one, except for one page.
+    for step in 1..=4 {
+        fill(&machine, 0, SCRATCH_PAGES, 100 + step);
+        fill(&machine, 1000 * step, 1, 200 + step);
+        image = freeze(&machine);
+    }
+
+    // The heap's own layer still has the first content of the scratch pages.
+    let wasted_bytes = image.stored_bytes().unwrap() - image.ram_data_bytes();
+    assert!(wasted_bytes < 2 * SCRATCH_PAGES * PAGE_SIZE, "{wasted_bytes} bytes");
+    check(&fork(&pool, &image, 1)[0], SCRATCH_PAGES, 104);
+}
+
+#[test]
 fn freed_memory_leaves_later_images() {
     // The test frees pages on a thread whose filter would forbid it.
     let pool = pool_in(Jail::without([Mechanism::Seccomp]));
