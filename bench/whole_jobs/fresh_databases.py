@@ -58,7 +58,7 @@ def prepare(options: Options) -> Iterator[Job]:
 
         node = stack.enter_context(start_node(options))
         client = node.cluster.client
-        with timed(preparation_s, "the template, from the image's files,"), exported(options) as archive:
+        with timed(preparation_s, "the template (from the image's files)"), exported(options) as archive:
             sizes = [f"--ram={shop_tests.RAM_MIB}MiB", f"--disk={DISK_MIB}MiB"]
             source = ["--rootfs", str(node.cluster.program.provide(archive)), "--main", shop_tests.MAIN]
             node.cluster.program.run("--socket", node.cluster.socket, "template", "build", shop_tests.TEMPLATE, *source, *sizes)
@@ -66,6 +66,10 @@ def prepare(options: Options) -> Iterator[Job]:
 
         def on_open_connections() -> list[str]:
             return [result.stdout for result in shop_tests.run(client, tests)]
+
+        def on_new_connections() -> list[str]:
+            test = "import database; print(database.query(INPUT, reconnect=True))"
+            return [result.stdout for result in client.submit(shop_tests.TEMPLATE, tests, eval=test).results()]
 
         def with_new_clients() -> list[str]:
             job = client.submit(shop_tests.TEMPLATE, tests, command=f'exec {PSQL} --file="$FARFORK_INPUT_FILE" shop')
@@ -80,6 +84,7 @@ def prepare(options: Options) -> Iterator[Job]:
 
         methods = [
             node.method("a fork of the server and its open connection for each", on_open_connections),
+            node.method("a fork of the server, and a new connection, for each", on_new_connections, "other"),
             node.method("a fork of the server, and a new `psql`, for each", with_new_clients, "other"),
             Method("Docker: a container for each", "docker", lambda: docker.for_each(options, in_container, tests)),
             Method("one server: `CREATE DATABASE ... TEMPLATE` for each", "other", in_copies),

@@ -77,6 +77,9 @@ def prepare(options: Options) -> Iterator[Job]:
         node = stack.enter_context(start_node(options))
         with timed(preparation_s, "the template"):
             large_search.prepare(node.cluster.client)
+
+        # The search does not use the template from which its own was made. The node would close it only after a minute.
+        node.cluster.client.remove_template("python")
         node.cluster.wait_until_idle()
 
         methods = [

@@ -21,12 +21,13 @@ SELECT 1;
 
 subprocess.run(["pg_ctlcluster", "15", "main", "start"], stdin=subprocess.DEVNULL, check=True)
 connection = psycopg2.connect(user="postgres", dbname="shop")
-connection.autocommit = True
 
 
-def query(statements: str) -> object:
+def query(statements: str, reconnect: bool = False) -> object:
     """Runs SQL statements, and returns the first value of the last one."""
-    with connection.cursor() as cursor:
+    session = psycopg2.connect(connection.dsn) if reconnect else connection
+    session.autocommit = True
+    with session.cursor() as cursor:
         cursor.execute(statements)
         return cursor.fetchone()[0]
 
