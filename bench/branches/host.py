@@ -63,9 +63,12 @@ def cpu_seconds(roots: Iterable[int]) -> float:
 
 
 def describe() -> str:
-    model = re.findall(r"^model name\s*: (.*)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)[0]
     memory_gib = sum_sizes("/proc/meminfo", ["MemTotal"]) >> 30
-    return f"{len(os.sched_getaffinity(0))} cores of {model}, {memory_gib} GiB of memory, Linux {os.uname().release}"
+    return f"{len(os.sched_getaffinity(0))} cores of {cpu_model()}, {memory_gib} GiB of memory, Linux {os.uname().release}"
+
+
+def cpu_model() -> str:
+    return str(re.findall(r"^model name\s*: (.*)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)[0])
 
 
 def sum_sizes(path: str, names: Iterable[str]) -> int:
