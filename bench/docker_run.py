@@ -1,4 +1,4 @@
-"""Times `docker run --rm IMAGE true` with the engine at DOCKER_HOST (docs/performance/results.md#dockers-api).
+"""Times `docker run --rm IMAGE true` with the engine at DOCKER_HOST (docs/performance/benchmarks.md#scripts).
 
 With a template, `farfork fork` followed by `farfork exec` is timed in turn, as the control.
 """

@@ -1,1 +1,1 @@
-"""Measures everything that docs/performance/results.md shows. docs/performance/methods.md has the methods."""
+"""Measures everything that docs/performance/results.md shows."""

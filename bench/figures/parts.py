@@ -1,6 +1,7 @@
 """The benchmarks that make up one run. Each has a process of its own, because some enter new namespaces."""
 
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -28,7 +29,10 @@ def measure(farfork: Path, user: str, directory: Path) -> Raw:
     # Each command is followed by the file for its samples.
     commands = {
         "jobs": [str(WITH_DOCKERD), python, "-m", "whole_jobs", *nodes, "--json"],
+        "containers": [str(WITH_DOCKERD), python, "-m", "figures.containers", *nodes, "--json"],
         "branches": [python, "-m", "branches", *nodes, "--json"],
+        "groups": [python, str(ROOT / "bench/groups.py"), f"--farfork={farfork}", "--json"],
+        "router": [python, str(ROOT / "bench/network.py"), str(farfork), "--cpu=soft", "--json"],
         "forks": [python, "-m", "figures.forks", *nodes, "--json"],
         "programs": [python, "-m", "programs", *nodes, *PROGRAMS_OPTIONS, "--raw"],
     }
@@ -50,7 +54,7 @@ def measure(farfork: Path, user: str, directory: Path) -> Raw:
 
 
 def run(command: list[str]) -> None:
-    with subprocess.Popen(command) as process:
+    with subprocess.Popen(command, env=os.environ | {"FARFORK_CPU": "soft"}) as process:
         try:
             status = process.wait()
         finally:

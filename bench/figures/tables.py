@@ -4,6 +4,8 @@ import statistics
 from collections.abc import Iterator
 from typing import Any
 
+import groups
+import network
 from branches import large, search, series, small
 
 from .parts import Raw
@@ -29,6 +31,7 @@ PROGRAMS = {
 }
 TRANSFERS = {"download": "download 256 MiB from the host", "disk": "write and sync 1 GiB"}
 # Targets, as ratios to the control.
+CONTAINER = 0.5
 RESTED_FORK = 1.5
 BACK_TO_BACK_FORK = 1.6
 MANY_CHILDREN = 11
@@ -65,6 +68,7 @@ def rows(raw: Raw) -> Iterator[Row]:
     yield from fork_rows(raw["forks"], programs)
     yield from stream_rows(branches, raw["forks"])
     yield from program_rows(programs)
+    yield from container_and_network_rows(raw)
 
 
 def job_rows(jobs: dict[str, Any]) -> Iterator[Row]:
@@ -189,3 +193,20 @@ def program_rows(programs: dict[str, Any]) -> Iterator[Row]:
     for names, limit in (PROGRAMS, PROGRAM_BESIDE_QEMU), (TRANSFERS, TRANSFER_BESIDE_QEMU):
         for name, what in names.items():
             yield Table("qemu").row(what, times(name, "farfork"), times(name, "qemu", "QEMU"), ratio_max=limit)
+
+
+def container_and_network_rows(raw: Raw) -> Iterator[Row]:
+    row = Table("containers").row
+    dockerd = milliseconds(raw["containers"]["dockerd"]).named("dockerd")
+    yield row("`docker run --rm IMAGE true`", milliseconds(raw["containers"]["farfork"]), dockerd, ratio_max=CONTAINER)
+
+    for place, what in ("same node", "a branch of a group of two"), ("another node", "the same to another node"):
+        group, members = map(milliseconds, raw["groups"][place].values())
+        yield row(what, group, members.named("its members side by side"), ratio_max=groups.TARGET)
+
+    for name, samples in raw["router"].items():
+        subject, control = map(milliseconds, samples.values())
+        if "taps" in samples:
+            yield row(f"the router's {name}", subject, control.named("a tap"), ratio_max=network.TRANSFER_TARGET)
+        else:
+            yield row(f"a {name} with a network", subject, control.named("without one"), ratio_max=network.FORK_TARGET)
