@@ -46,7 +46,7 @@ pub(super) async fn programs(session: &mut Session<'_>, from: &ForkSource, scale
     Ok(took)
 }
 
-/// Times forks until a program has exited in the child (row X1 of docs/performance.md).
+/// Times forks until a program has exited in the child (row X1 of docs/performance/benchmarks.md).
 pub(super) async fn first_programs(
     session: &mut Session<'_>,
     from: &ForkSource,

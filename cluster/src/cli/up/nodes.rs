@@ -37,7 +37,7 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Number of times that `up` starts a node again because another program has taken its port.
+/// Number of times that `up` starts the nodes again because another program has taken a port.
 const PORT_RETRIES_MAX: usize = 5;
 /// Number of bytes read from the end of a log to find its last line.
 const LOG_TAIL_BYTES: u64 = 16 << 10;
@@ -76,23 +76,23 @@ impl<'a> Nodes<'a> {
         // A port that was free when it was chosen can be taken before its node binds it, even by an outgoing connection.
         for _ in 0..PORT_RETRIES_MAX {
             let outcome = self.start_missing().await;
-            let Some(index) = outcome.as_ref().err().and_then(|error| self.node_with_taken_port(error)) else {
+            if !outcome.as_ref().is_err_and(|error| self.is_port_taken(error)) {
                 return outcome;
-            };
+            }
 
-            self.started.remove(&index);
-            self.state.nodes[index].process = None;
+            // The other nodes start again too, because their command lines have the old port.
+            self.stop()?;
+            self.started.clear();
         }
         self.start_missing().await
     }
 
-    /// Returns the node that has exited with this error, if the cause is that its loopback port was taken.
-    fn node_with_taken_port(&self, error: &CliError) -> Option<usize> {
-        let Some(UpError::Exited { name, said, .. }) = error.downcast_ref() else { return None };
-        let index = self.state.nodes.iter().position(|node| node.name.as_str() == name)?;
-
-        let cause = format!("{} failed: {}", self.state.nodes[index].address, io::Error::from(Errno::ADDRINUSE));
-        (!self.state.is_isolated && said.ends_with(&cause)).then_some(index)
+    /// Returns whether the error says that a node has exited because its loopback port was taken.
+    fn is_port_taken(&self, error: &CliError) -> bool {
+        let Some(UpError::Exited { said, .. }) = error.downcast_ref() else { return false };
+        let in_use = io::Error::from(Errno::ADDRINUSE);
+        let is_cause = |node: &Node| said.ends_with(&format!("{} failed: {in_use}", node.address));
+        !self.state.is_isolated && self.state.nodes.iter().any(is_cause)
     }
 
     async fn start_missing(&mut self) -> Result<(), CliError> {
