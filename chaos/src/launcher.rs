@@ -7,19 +7,21 @@ use std::ffi::OsStr;
 use std::io::{self, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::ops::Range;
-use std::os::unix::net::UnixStream;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{self as unix, UnixDatagram, UnixStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::LazyLock;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use thiserror::Error;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The ports that [`free_address`] returns. Linux gives only higher ones to sockets that ask for any port.
 const PORTS: Range<u16> = 10_000..17_000;
+/// One abstract socket for each port that [`free_address`] has returned.
+static RESERVATIONS: Mutex<Vec<UnixDatagram>> = Mutex::new(Vec::new());
 
 /// Reason why a node could not be started.
 #[derive(Debug, Error)]
@@ -173,19 +175,20 @@ impl LocalCluster {
 
 /// Returns a loopback address whose UDP and TCP ports are free, for a program that will bind it later.
 ///
-/// A port that the kernel chooses could be given to any other socket in the meantime.
+/// A port that the kernel chooses could be given to any other socket in the meantime. Until this process exits, no other call in
+/// its network namespace returns the same port.
 ///
 /// # Errors
 /// If no port is free.
 pub fn free_address() -> io::Result<SocketAddr> {
-    // Processes begin at different ports. Each goes on from there, so it does not return a port twice.
-    static NEXT: LazyLock<AtomicUsize> = LazyLock::new(|| AtomicUsize::new(fastrand::usize(..PORTS.len())));
+    // A random order avoids the ports of nodes that an earlier process has left behind on other loopback addresses.
+    for port in PORTS.map(|_| fastrand::u16(PORTS)) {
+        let name = unix::SocketAddr::from_abstract_name(format!("farfork-launcher-port-{port}"))?;
+        let Ok(reservation) = UnixDatagram::bind_addr(&name) else { continue };
 
-    for _ in PORTS {
-        let index = NEXT.fetch_add(1, Ordering::Relaxed) % PORTS.len();
-        let mut ports = PORTS;
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, ports.nth(index).unwrap_or(PORTS.start)));
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         if UdpSocket::bind(address).is_ok() && TcpListener::bind(address).is_ok() {
+            RESERVATIONS.lock().push(reservation);
             return Ok(address);
         }
     }
