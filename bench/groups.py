@@ -10,7 +10,9 @@ import contextlib
 import json
 import math
 import os
+import signal
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Iterator
@@ -82,6 +84,8 @@ class Bench:
 
 
 def main() -> None:
+    # Unwind on SIGTERM too: the nodes would outlive this process.
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     cluster = parser.add_mutually_exclusive_group(required=True)
     cluster.add_argument("--farfork", type=Path, help="start a temporary cluster with this program")

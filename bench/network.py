@@ -10,6 +10,7 @@ import contextlib
 import json
 import math
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -69,6 +70,8 @@ class BenchNode:
 
 
 def main() -> None:
+    # Unwind on SIGTERM too: the nodes would outlive this process.
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("farfork", type=Path, help="the program to measure")
     parser.add_argument("--cpu", default="auto", help="CPU back end of the nodes (default: %(default)s)")

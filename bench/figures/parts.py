@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -10,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).parents[2]
-PROGRAMS = ("containerd", "docker", "dockerd", "openssl", "qemu-system-x86_64", "runc")
+PROGRAMS = ("containerd", "docker", "docker-init", "dockerd", "iptables", "mmdebstrap", "openssl", "qemu-system-x86_64", "runc")
 WITH_DOCKERD = ROOT / "cluster/tests/docker/record.sh"
 PROGRAMS_OPTIONS = ("--rows=T1,T3,T4,children,idle", "--cpu-model=x86-64-v3")
 
@@ -22,7 +23,7 @@ def missing_programs() -> list[str]:
     return [program for program in PROGRAMS if not shutil.which(program)]
 
 
-def measure(farfork: Path, user: str, directory: Path) -> Raw:
+def measure(farfork: Path, user: str, directory: Path) -> None:
     """Runs the parts that have no file in `directory` yet."""
     python = sys.executable
     nodes = [f"--farfork={farfork}", f"--user={user}"]
@@ -39,7 +40,6 @@ def measure(farfork: Path, user: str, directory: Path) -> Raw:
     directory.mkdir(parents=True, exist_ok=True)
     run([python, "-m", "whole_jobs.download"])
 
-    raw: Raw = {}
     for name, command in commands.items():
         file = directory / f"{name}.json"
         if not file.exists():
@@ -49,16 +49,21 @@ def measure(farfork: Path, user: str, directory: Path) -> Raw:
             run([*command, str(unfinished)])
             unfinished.rename(file)
             print(f"({name} took {(time.monotonic() - began) / 60:.0f} minutes)", flush=True)
-        raw[name] = json.loads(file.read_text())
-    return raw
+
+
+def read(directory: Path) -> Raw:
+    return {file.stem: json.loads(file.read_text()) for file in directory.glob("*.json")}
 
 
 def run(command: list[str]) -> None:
-    with subprocess.Popen(command, env=os.environ | {"FARFORK_CPU": "soft"}) as process:
+    # In a session of its own, a part gets exactly one signal, and can stop its nodes undisturbed.
+    with subprocess.Popen(command, env=os.environ | {"FARFORK_CPU": "soft"}, start_new_session=True) as process:
         try:
             status = process.wait()
-        finally:
-            # After SIGKILL, a part could not stop its nodes.
-            process.terminate()
+        except BaseException:
+            # `unshare` does not pass signals on, so the whole group gets it.
+            os.killpg(process.pid, signal.SIGTERM)
+            process.wait()
+            raise
     if status:
         sys.exit(f"`{' '.join(command)}` has failed; repeat the command to continue from there")
