@@ -98,10 +98,19 @@ impl Stage {
             let is_counted = |name: &String| !name.starts_with("volume.") && !name.starts_with("farfork-checkpoint.");
             let images = || Stored::of(node.path()).names().into_iter().filter(is_counted).count();
             eventually("no other image is stored", || images() == files);
-            let is_left = |image: &serde_json::Value| image["origin"] == "machine";
-            eventually("no branch is in memory", || {
-                !node.json(&["image", "ls"])["images"].as_array().unwrap().iter().any(is_left)
+
+            // The sweep of bases, the leader and the node may each keep an unused image for a minute, one after another.
+            let mut reported = Vec::new();
+            linux::in_time("no branch is in memory", || {
+                let mut left = node.json(&["image", "ls"])["images"].as_array().unwrap().clone();
+                left.retain(|image| image["origin"] == "machine");
+                if left.len() != reported.len() {
+                    println!("node {host} still has {left:?}");
+                    reported = left;
+                }
+                reported.is_empty()
             });
+
             let written = node.log() + &node.cli(&["audit", "ls", "--count", "1000"]).out;
             assert!(written.contains("e2b_api_key") && self.keys.iter().all(|(_, key)| !written.contains(&key[4..])));
         }
