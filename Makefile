@@ -47,6 +47,7 @@ BENCH_ARGS ?=
 BRANCHES_ARGS ?=
 PROGRAMS_ARGS ?=
 JOBS_ARGS ?=
+FIGURES_ARGS ?=
 CHAOS_ARGS ?=
 ENDURANCE_ARGS ?=
 PROGRESS := ./deploy/progress.sh
@@ -59,7 +60,7 @@ CARGO_HOME ?= $(HOME)/.cargo
 export PATH := $(CARGO_HOME)/bin:$(NODE_BIN):$(PATH):/usr/sbin:/sbin
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-guest demo-program check test test-integrations test-all test-inputs test-programs integration-inputs integration-programs setup-test setup-lint test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build client wheel guest sandboxes package image release check-chart test-kubernetes test-release bench bench-branches bench-jobs bench-network bench-groups bench-programs chaos endurance soak terminal-bench verify lint lint-builds fix audit fuzz
+.PHONY: help demo demo-guest demo-program check test test-integrations test-all test-inputs test-programs integration-inputs integration-programs setup-test setup-lint test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build client wheel guest sandboxes package image release check-chart test-kubernetes test-release bench figures bench-branches bench-jobs bench-network bench-groups bench-programs chaos endurance soak terminal-bench verify lint lint-builds fix audit fuzz
 
 help: ## print this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 14
@@ -224,7 +225,7 @@ BENCH_FEATURES ?= farfork/bench
 BENCH_PEERS ?=
 BENCH := target/for-bench/release/bench
 
-bench: setup ## measure every row of docs/performance.md, local, remote, cluster, Linux and the software CPU, into target/bench (BENCH_ARGS=--quick)
+bench: setup ## measure every row of docs/performance/benchmarks.md, local, remote, cluster, Linux and the software CPU, into target/bench (BENCH_ARGS=--quick)
 	@mkdir -p target/bench
 	$(PROGRESS) "compiling benchmarks" cargo build --release --package farfork --package farfork-bench --package farfork-chaos \
 		--features "$(BENCH_FEATURES)" --target-dir target/for-bench
@@ -260,6 +261,12 @@ bench-jobs: build guest setup-sdks ## measure three whole jobs beside Docker int
 	PYTHONPATH="$(EXAMPLES_PATH)" PATH="$${XDG_CACHE_HOME:-$$HOME/.cache}/farfork/docker-cli/bin:$$PATH" \
 		./cluster/tests/docker/record.sh python3 -m whole_jobs --farfork "$$(realpath "$${CARGO_TARGET_DIR:-target}/release/farfork")" \
 		--json "$(CURDIR)/target/bench/jobs.json" $(JOBS_ARGS)
+
+figures: setup-build guest sandboxes setup-sdks ## measure docs/performance/results.md again, in about an hour; resumable; needs root, mmdebstrap, QEMU and Debian's dockerd
+	@$(PROGRESS) "compiling farfork" cargo build --release --package farfork
+	PYTHONPATH="$(EXAMPLES_PATH)" PATH="$${XDG_CACHE_HOME:-$$HOME/.cache}/farfork/docker-cli/bin:$$PATH" \
+		python3 -m figures --farfork "$${CARGO_TARGET_DIR:-target}/release/farfork" --output target/figures $(FIGURES_ARGS)
+	cargo run --quiet --package farfork-bench -- documents --with target/figures/current.json
 
 bench-network: build guest ## measure guests' transfers and forks with the router, beside taps, into target/bench; needs root (NETWORK_ARGS="--mib 256")
 	@mkdir -p target/bench
