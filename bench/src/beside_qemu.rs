@@ -1,4 +1,4 @@
-//! `bench qemu`: rows X7 and X8 of docs/performance.md. farfork and another VMM take turns with the same kernel, root file system
+//! `bench qemu`: rows X7 and X8 of docs/performance/benchmarks.md. farfork and another VMM take turns with the same kernel, root file system
 //! and command: QEMU's TCG beside the software CPU, and Firecracker on KVM.
 
 use std::io::Write;

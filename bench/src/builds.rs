@@ -1,4 +1,4 @@
-//! `bench builds`: rows B1 to B3 of docs/performance.md. Dockerfiles on a Debian image from a registry on loopback, timed at the
+//! `bench builds`: rows B1 to B3 of docs/performance/benchmarks.md. Dockerfiles on a Debian image from a registry on loopback, timed at the
 //! client.
 
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! `bench density`: rows X3 to X6 of docs/performance.md, the processor time and memory that many Linux guests take.
+//! `bench density`: rows X3 to X6 of docs/performance/benchmarks.md, the processor time and memory that many Linux guests take.
 
 use std::process::Command;
 use std::time::{Duration, Instant};

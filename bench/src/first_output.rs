@@ -1,4 +1,4 @@
-//! `bench first-output`: rows X1, X2, X9 and K6 of docs/performance.md. A Linux guest is timed at the client, from sending the fork or
+//! `bench first-output`: rows X1, X2, X9 and K6 of docs/performance/benchmarks.md. A Linux guest is timed at the client, from sending the fork or
 //! branch request until the first output of a command in the child arrives.
 //!
 //! Only the HTTP API and the agent protocol are used, so any released `farfork` binary can be measured.

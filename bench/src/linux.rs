@@ -1,4 +1,4 @@
-//! `bench linux`: rows G1 to G4 of docs/performance.md, and the stages of building the templates that they use.
+//! `bench linux`: rows G1 to G4 of docs/performance/benchmarks.md, and the stages of building the templates that they use.
 
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;

@@ -1,4 +1,4 @@
-//! `bench local`: rows L6, L7 and L8 of docs/performance.md, in one process.
+//! `bench local`: rows L6, L7 and L8 of docs/performance/benchmarks.md, in one process.
 
 use std::path::Path;
 use std::sync::Arc;

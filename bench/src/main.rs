@@ -1,4 +1,4 @@
-//! `bench`: the benchmarks behind docs/performance.md. Each figure is compared with a control from the same run.
+//! `bench`: the benchmarks behind docs/performance/benchmarks.md. Each figure is compared with a control from the same run.
 #![forbid(unsafe_code)]
 
 mod beside;
@@ -185,12 +185,12 @@ enum Benchmark {
         #[arg(default_value = "target/bench", value_name = "DIRECTORY")]
         directory: PathBuf,
     },
-    /// Regenerate the tables in the documents from docs/figures.json
+    /// Regenerate the manual's tables and plots from docs/figures.json
     Documents {
         /// The root of the repository
         #[arg(default_value = ".", value_name = "DIRECTORY")]
         root: PathBuf,
-        /// First replace docs/figures.json with the run that `bench report` processed in this directory
+        /// First replace the benchmarks in docs/figures.json with those of the run that `bench report` processed in this directory
         #[arg(long, value_name = "DIRECTORY")]
         from: Option<PathBuf>,
         /// First record this `--json` file in docs/figures.json, keeping the other benchmarks. The file must be named after its
@@ -232,7 +232,7 @@ struct Run {
     /// Write the table and raw samples to this file as JSON
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// Take fewer samples than docs/performance.md needs, for a first impression
+    /// Take fewer samples than docs/performance/benchmarks.md needs, for a first impression
     #[arg(long)]
     quick: bool,
 }

@@ -1,4 +1,4 @@
-//! `bench node`: row C2 of docs/performance.md, and API latency while a child allocates memory as fast as it can. Uses the real
+//! `bench node`: row C2 of docs/performance/benchmarks.md, and API latency while a child allocates memory as fast as it can. Uses the real
 //! daemon.
 
 use std::ffi::OsString;

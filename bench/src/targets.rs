@@ -1,4 +1,4 @@
-//! `bench targets`: rows X1 to X9 of docs/performance.md in one run, on one page. `farfork bench --targets` runs this.
+//! `bench targets`: rows X1 to X9 of docs/performance/benchmarks.md in one run, on one page. `farfork bench --targets` runs this.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -1,4 +1,4 @@
-//! `bench kvm`: rows K1 to K5 of docs/performance.md. Counts of page faults, exits and system calls do not depend on the hardware,
+//! `bench kvm`: rows K1 to K5 of docs/performance/benchmarks.md. Counts of page faults, exits and system calls do not depend on the hardware,
 //! so they can be taken on the emulated host of `cargo xtask host`. The control is Firecracker with the same kernel and agent.
 
 mod counters;

@@ -1,4 +1,4 @@
-//! `bench remote`: rows R1 to R9 of docs/performance.md: forks on another host, by real nodes.
+//! `bench remote`: rows R1 to R9 of docs/performance/benchmarks.md: forks on another host, by real nodes.
 //!
 //! ```text
 //!  this process ──HTTP over Unix sockets──▶ farfork node ◀──QUIC, mTLS──▶ farfork node

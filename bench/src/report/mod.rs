@@ -4,12 +4,14 @@
 //! |---|---|
 //! | [`compare`] | changes between two runs |
 //! | [`documents`] | updates the tables in the documents |
-//! | [`tables`] | renders the summary tables |
+//! | [`current`] | renders the tables and plots of `make figures` |
+//! | [`tables`] | renders the tables of the comparisons on KVM |
 //! | [`figures`] | selects the samples for each chart |
 //! | [`plots`] | draws charts |
 //! | [`page`] | the report of all benchmarks |
 
 pub(crate) mod compare;
+mod current;
 pub(crate) mod documents;
 mod figures;
 pub(crate) mod page;
@@ -74,6 +76,9 @@ pub(crate) struct Row {
     pub(crate) p99: f64,
     /// Median of the control (the baseline measured in the same run), in the same unit as this row.
     pub(crate) floor_p50: Option<f64>,
+    /// Name of the control, unless `what` has it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    control: String,
     pub(crate) ratio: Option<f64>,
     /// The performance target as text, such as `<= 10 B`.
     pub(crate) reach: String,
@@ -139,6 +144,7 @@ impl Row {
             p50: samples.p50(),
             p99: samples.percentile(99),
             floor_p50,
+            control: String::new(),
             ratio: floor_p50.map(|floor| samples.p50() / floor),
             reach: String::new(),
             met: None,
@@ -309,7 +315,10 @@ impl Report {
 }
 
 fn report_of<'a>(figures: &'a Figures, bench: &str) -> Result<&'a Report> {
-    let remedy = format!("run `bench {bench} --json {bench}.json`, then `bench documents --with {bench}.json`");
+    let remedy = match bench {
+        current::NAME => "run `make figures`".to_owned(),
+        _ => format!("run `bench {bench} --json {bench}.json`, then `bench documents --with {bench}.json`"),
+    };
     figures.get(bench).with_context(|| format!("docs/figures.json has no benchmark {bench:?}: {remedy}"))
 }
 

@@ -52,7 +52,7 @@ pub(crate) fn run(directory: &Path) -> Result<()> {
         }
     }
     for (name, figure) in &figures.whole {
-        write(&directory.join(picture(name)), &described(&figure.svg, &commits(&reports)))?;
+        write(&directory.join(picture(name)), &described(&figure.svg, &format!("at {}", commits(&reports))))?;
     }
     let page = page(&reports, &figures, &ablations);
     write(&directory.join("report.html"), &page.html())?;
@@ -82,18 +82,18 @@ fn picture(name: &str) -> String {
 }
 
 /// Lists the commits that were measured.
-pub(super) fn commits<'a, B: Ord>(reports: &'a BTreeMap<B, Report>) -> String {
+fn commits<'a, B: Ord>(reports: &'a BTreeMap<B, Report>) -> String {
     let commits: BTreeSet<&'a str> = reports.values().map(|report| report.machine.commit.as_str()).collect();
     commits.into_iter().collect::<Vec<_>>().join("; ")
 }
 
-/// Embeds the IDs of the measured git commits in an SVG, so that the chart still names them when it is copied elsewhere.
-fn described(svg: &str, commits: &str) -> String {
-    svg.replacen('>', &format!("><desc>{}</desc>", description(commits)), 1)
+/// Embeds the commits or the run that were measured in an SVG, so that the chart still names them when it is copied elsewhere.
+pub(super) fn described(svg: &str, origin: &str) -> String {
+    svg.replacen('>', &format!("><desc>{}</desc>", description(origin)), 1)
 }
 
-pub(super) fn description(commits: &str) -> String {
-    format!("farfork at {commits}")
+pub(super) fn description(origin: &str) -> String {
+    html! { "farfork, measured " (origin) }.into_string()
 }
 
 /// Describes host, commit and met targets, and warns if the results come from different runs.

@@ -1,9 +1,11 @@
 //! Draws charts as self-contained SVG.
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, ensure};
 use plotters::coord::Shift;
 use plotters::coord::ranged1d::SegmentValue;
 use plotters::prelude::*;
+
+use super::format_value;
 
 const WIDTH: u32 = 860;
 const FONT: &str = "sans-serif";
@@ -65,6 +67,42 @@ pub(super) fn dots(unit: &str, dots: &[Dot]) -> Result<String> {
             chart.draw_series([Circle::new((dot.p50, at(row)), 6, colour.filled())]).map_err(drawing)?;
             let value = EmptyElement::at((dot.p99, at(row))) + Text::new(short(dot.p50), (10, -7), (FONT, 14).into_font());
             chart.draw_series([value]).map_err(drawing)?;
+        }
+        root.present().map_err(drawing)?;
+    }
+    Ok(svg)
+}
+
+/// A median time and that of its control.
+pub(super) struct Pair {
+    pub(super) label: String,
+    pub(super) p50_us: f64,
+    pub(super) control_us: f64,
+}
+
+/// Draws two bars for each pair, below its label. Each pair has its own linear scale, on which the longer bar fills the width.
+pub(super) fn pairs(pairs: &[Pair]) -> Result<String> {
+    const MARGIN: i32 = 12;
+    const LINE: i32 = 18;
+    const PAIR_HEIGHT: i32 = 3 * LINE + MARGIN;
+    const BAR_MAX: f64 = 680.0;
+    ensure!(!pairs.is_empty(), "there is nothing to draw");
+
+    let mut svg = String::new();
+    {
+        let root = canvas(&mut svg, u32::try_from(MARGIN + PAIR_HEIGHT * i32::try_from(pairs.len())?)?)?;
+        let write = |text: &str, at: (i32, i32)| root.draw_text(text, &(FONT, 16).into(), at).map_err(drawing);
+
+        for (pair, top) in pairs.iter().zip((0..).map(|index| MARGIN + index * PAIR_HEIGHT)) {
+            write(&pair.label, (MARGIN, top))?;
+
+            let bars = [("farfork", pair.p50_us, COLOURS[0], top + LINE), ("control", pair.control_us, GREY, top + 2 * LINE)];
+            for (name, time_us, colour, top) in bars {
+                #[expect(clippy::cast_possible_truncation, reason = "the length is at most BAR_MAX")]
+                let right = MARGIN + (BAR_MAX * time_us / pair.p50_us.max(pair.control_us)).ceil() as i32;
+                root.draw(&Rectangle::new([(MARGIN, top), (right, top + LINE - 4)], colour.filled())).map_err(drawing)?;
+                write(&format!("{name}: {}", format_value(time_us, "us")), (right + 6, top + 2))?;
+            }
         }
         root.present().map_err(drawing)?;
     }
@@ -160,7 +198,9 @@ mod tests {
         let tree = Line { name: "tree".to_owned(), points: vec![(1.0, 2.0), (8.0, 3.0)], is_control: false };
         let svg = lines(("hosts", "s"), &[tree]).unwrap();
         assert!(svg.contains("tree") && svg.contains("hosts"), "{svg}");
-        assert!(lines(("x", "y"), &[]).is_err() && dots("us", &[]).is_err());
+        let svg = pairs(&[Pair { label: "a job".to_owned(), p50_us: 2e6, control_us: 1500.0 }]).unwrap();
+        assert!(["a job", "farfork: 2.00 s", "control: 1.50 ms"].iter().all(|text| svg.contains(text)), "{svg}");
+        assert!(lines(("x", "y"), &[]).is_err() && dots("us", &[]).is_err() && pairs(&[]).is_err());
     }
 
     #[test]

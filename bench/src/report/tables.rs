@@ -1,6 +1,6 @@
-//! The summary tables of docs/performance/results.md, which `bench/tables.toml` defines.
+//! The tables of docs/performance/kvm.md, which `bench/tables.toml` defines.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ::report::Table;
 use anyhow::{Context, Result, bail};
@@ -23,7 +23,6 @@ struct Definition {
 struct Line {
     key: [String; 3],
     what: String,
-    guest: String,
     control: String,
     target: String,
 }
@@ -34,22 +33,17 @@ pub(super) fn render(name: &str, figures: &Figures) -> Result<String> {
     let Definition { columns, rows } =
         definitions.get(name).with_context(|| format!("bench/tables.toml has no table {name:?}"))?;
     let mut cells = Vec::new();
-    // Row IDs by the run that measured them, in order of appearance.
-    let mut runs: Vec<(String, Vec<&str>)> = Vec::new();
+    let mut runs = BTreeSet::new();
     for line in rows {
         let report = report_of(figures, &line.key[0])?;
         let row = line.find(report)?;
-        cells.push(columns.iter().map(|column| line.cell(column, report, row)).collect::<Result<Vec<String>>>()?);
-        let (run, id) = (report.machine.provenance()?, row.id.as_str());
-        match runs.iter().position(|(known, _)| *known == run) {
-            Some(at) if runs[at].1.contains(&id) => {}
-            Some(at) => runs[at].1.push(id),
-            None => runs.push((run, vec![id])),
-        }
+        cells.push(columns.iter().map(|column| line.cell(column, row)).collect::<Result<Vec<String>>>()?);
+        runs.insert(report.machine.provenance()?);
     }
+
     let header: Vec<&str> = columns.iter().map(String::as_str).collect();
-    let runs: Vec<String> = runs.iter().map(|(run, ids)| format!("{}: measured {run}.", ids.join(", "))).collect();
-    Ok(format!("\n{}\n{}\n\n", Table::new(&header, 0..0, cells).markdown(), runs.join("\n")))
+    let runs: Vec<String> = runs.into_iter().collect();
+    Ok(format!("{}\nMeasured {}.\n", Table::new(&header, 0..0, cells).markdown(), runs.join(", and ")))
 }
 
 impl Line {
@@ -66,15 +60,9 @@ impl Line {
         }
     }
 
-    fn cell(&self, column: &str, report: &Report, row: &Row) -> Result<String> {
+    fn cell(&self, column: &str, row: &Row) -> Result<String> {
         Ok(match column {
-            "row" => row.id.clone(),
             "measurement" => self.what.clone(),
-            "guest" => match &row.guest {
-                Some(guest) => guest.to_string(),
-                None if self.guest.is_empty() => "none".to_owned(),
-                None => format!("{}, {}", self.guest, report.machine.backend),
-            },
             "n" => row.n.to_string(),
             "p50" => format_value(row.p50, &row.unit),
             "p99" => format_value(row.p99, &row.unit),
@@ -82,7 +70,7 @@ impl Line {
             "control" | "ratio" => {
                 let control = row.floor_p50.with_context(|| format!("row {} {:?} has no control", row.id, row.what))?;
                 if column == "ratio" {
-                    format!("{:.2}", row.p50 / control)
+                    format!("{:.2}x", row.p50 / control)
                 } else {
                     format!("{}: {}", self.control, format_value(control, &row.unit))
                 }

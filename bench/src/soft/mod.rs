@@ -1,4 +1,4 @@
-//! `bench soft`: rows S1 to S7 of docs/performance.md, for machines without KVM. The control is QEMU's TCG, if it is installed,
+//! `bench soft`: rows S1 to S7 of docs/performance/benchmarks.md, for machines without KVM. The control is QEMU's TCG, if it is installed,
 //! with the same kernel and root file system.
 //!
 //! | module | purpose |

@@ -1,4 +1,4 @@
-//! `bench store`: rows D1 to D10 of docs/performance.md, and row X2 by image size. Linux guests run on real nodes, and are timed at
+//! `bench store`: rows D1 to D10 of docs/performance/benchmarks.md, and row X2 by image size. Linux guests run on real nodes, and are timed at
 //! the client. Each measurement starts its own nodes, so one that fails does not affect the others.
 
 mod branches;

@@ -1,4 +1,4 @@
-//! `bench workers`: rows L1 to L5 and L7 of docs/performance.md. Machines run in jailed workers from a pool like a node's. A
+//! `bench workers`: rows L1 to L5 and L7 of docs/performance/benchmarks.md. Machines run in jailed workers from a pool like a node's. A
 //! *shell* is a prebuilt worker.
 
 mod batches;
