@@ -13,42 +13,34 @@ from branches import cluster as clusters
 from branches.options import GUESTS, Setup, at_least
 from branches.steps import elapsed_ms
 
+from . import command_line
+from .command_line import Samples
+
 # The BusyBox image of `cluster/tests/docker/record.sh`.
 IMAGE = "box"
 REST_S = 0.15
 
 
-def main() -> None:
-    # Unwind on SIGTERM too: the nodes would outlive this process.
-    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
-    parser = argparse.ArgumentParser(prog="python3 -m figures.containers", description=__doc__)
-    parser.add_argument("--farfork", type=Path, required=True, help="the program to measure")
-    parser.add_argument("--user", help="run the nodes as this user; needs root")
-    parser.add_argument("--samples", type=at_least(1), default=50, help="containers of each engine (default: 50)")
-    parser.add_argument("--json", type=Path, required=True, help="file for the samples")
-    options = parser.parse_args()
-
-    setup = Setup(options.farfork, "soft", options.user, GUESTS, None, None)
+def measure(setup: Setup, count: int) -> Samples:
     with clusters.start_nodes(setup, len(clusters.NODES), ["--guest-router"]) as cluster:
         for name in "vmlinux", "initrd":
             cluster.program.provide(GUESTS / name)
 
         socket = cluster.program.directory / "docker.sock"
-        with subprocess.Popen([options.farfork, "--socket", cluster.socket, "docker", "--listen", socket]) as server:
+        with subprocess.Popen([setup.farfork, "--socket", cluster.socket, "docker", "--listen", socket]) as server:
             try:
                 clusters.wait_for("the socket of `farfork docker`", lambda: socket.exists() or server.poll() is not None)
-                samples = measure({"farfork": f"unix://{socket}", "dockerd": os.environ["DOCKER_HOST"]}, options.samples)
+                return take_turns({"farfork": f"unix://{socket}", "dockerd": os.environ["DOCKER_HOST"]}, count)
             finally:
                 server.terminate()
-    options.json.write_text(json.dumps(samples) + "\n")
 
 
-def measure(hosts: dict[str, str], count: int) -> dict[str, list[float]]:
+def take_turns(hosts: dict[str, str], count: int) -> Samples:
     """Returns the times of each engine in milliseconds. The first container of each is not counted."""
     archive = docker(hosts["dockerd"], "save", IMAGE)
     docker(hosts["farfork"], "load", stdin=archive)
 
-    samples: dict[str, list[float]] = {name: [] for name in hosts}
+    samples: Samples = {name: [] for name in hosts}
     for _ in range(1 + count):
         for name, host in hosts.items():
             time.sleep(REST_S)
@@ -63,4 +55,4 @@ def docker(host: str, *arguments: str, stdin: bytes = b"") -> bytes:
 
 
 if __name__ == "__main__":
-    main()
+    command_line.run(__doc__, measure, default_count=50)

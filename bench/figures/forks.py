@@ -1,6 +1,6 @@
 """Times forks of a small Python guest until the first output of `echo`, on three nodes."""
 
-import argparse
+import dataclasses
 import json
 import signal
 import sys
@@ -14,26 +14,17 @@ from branches.options import GUESTS, Setup, at_least
 from branches.steps import elapsed_ms
 from programs.forks import GUEST, REST_S, echo_hostname, learn, time_fork
 
+from . import command_line
+from .command_line import Samples
+
 FIRST_FORKS = 5
 
-Samples = dict[str, list[float]]
-"""Times in milliseconds."""
 
-
-def main() -> None:
-    # Unwind on SIGTERM too: the nodes would outlive this process.
-    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
-    parser = argparse.ArgumentParser(prog="python3 -m figures.forks", description=__doc__)
-    parser.add_argument("--farfork", type=Path, required=True, help="the program to measure")
-    parser.add_argument("--user", help="run the nodes as this user; needs root")
-    parser.add_argument("--samples", type=at_least(1), default=100, help="samples of the repeated forks (default: 100)")
-    parser.add_argument("--json", type=Path, required=True, help="file for the samples")
-    options = parser.parse_args()
-
+def measure(setup: Setup, count: int) -> Samples:
+    # All clusters import the template that the first one has built.
     with tempfile.TemporaryDirectory() as templates:
-        setup = Setup(options.farfork, "soft", options.user, GUESTS, Path(templates), None)
-        samples = repeated_forks(setup, options.samples) | first_forks(setup)
-    options.json.write_text(json.dumps(samples) + "\n")
+        setup = dataclasses.replace(setup, templates=Path(templates))
+        return repeated_forks(setup, count) | first_forks(setup)
 
 
 def repeated_forks(setup: Setup, count: int) -> Samples:
@@ -77,4 +68,4 @@ def time_fork_on(cluster: Cluster, node: str) -> float:
 
 
 if __name__ == "__main__":
-    main()
+    command_line.run(__doc__, measure, default_count=100)
