@@ -451,6 +451,18 @@ impl Membership {
         }
     }
 
+    /// Like [`Self::find`], in this node's replica. A node that has just joined may be missing there, so an unknown name needs a
+    /// linearizable read.
+    ///
+    /// # Errors
+    /// Fails if no node matches, if several do, or if the read reaches no quorum.
+    pub async fn find_node(&self, given: &str) -> Result<NodeId, ClusterError> {
+        match Self::find(&self.consensus.stale(), given) {
+            Err(ClusterError::UnknownNode(_)) => Self::find(&*self.read().await?, given),
+            found => found,
+        }
+    }
+
     /// Announces an image to the cluster, and points a template name at it. Can be retried safely with the same idempotency key
     /// `once`.
     ///

@@ -4,6 +4,7 @@ use api::Caller;
 use api::wire::{CollectAnswer, CollectQuery, ExtentsAnswer, ObjectsAnswer, ScrubAnswer, StoreAnswer, StoreQuery};
 use axum::Json;
 use axum::extract::{Extension, Request, State as Shared};
+use axum::http::Extensions;
 use axum::response::{IntoResponse, Response};
 use membership::forward::Forwarded;
 use types::NodeId;
@@ -30,7 +31,7 @@ pub(crate) async fn usage(
     QueryOf(query): QueryOf<StoreQuery>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    match other_node(&app, &query, &request)? {
+    match other_node(&app, &query, request.extensions()).await? {
         Some(node) => forward(&app, node, &caller, request).await,
         None => Ok(Json(app.services().store.store_usage(&caller).await?).into_response()),
     }
@@ -71,7 +72,7 @@ pub(crate) async fn collect(
     QueryOf(query): QueryOf<CollectQuery>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    match other_node(&app, &StoreQuery { on: query.on.clone() }, &request)? {
+    match other_node(&app, &StoreQuery { on: query.on.clone() }, request.extensions()).await? {
         Some(node) => forward(&app, node, &caller, request).await,
         None => Ok(Json(app.services().store.collect_garbage(&caller, &query).await?).into_response()),
     }
@@ -94,7 +95,7 @@ pub(crate) async fn scrub(
     QueryOf(query): QueryOf<StoreQuery>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    match other_node(&app, &query, &request)? {
+    match other_node(&app, &query, request.extensions()).await? {
         Some(node) => forward(&app, node, &caller, request).await,
         None => Ok(Json(app.services().store.scrub_store(&caller).await?).into_response()),
     }
@@ -115,17 +116,17 @@ pub(crate) async fn extents(
     QueryOf(query): QueryOf<StoreQuery>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    match other_node(&app, &query, &request)? {
+    match other_node(&app, &query, request.extensions()).await? {
         Some(node) => forward(&app, node, &caller, request).await,
         None => Ok(Json(app.services().images.image_extents(&caller, id).await?).into_response()),
     }
 }
 
 /// Returns the node to forward a request to, and names it in the audit log. A request is forwarded at most once.
-fn other_node(app: &App, query: &StoreQuery, request: &Request) -> Result<Option<NodeId>, ApiError> {
-    let Some(on) = query.on.as_ref().filter(|_| request.extensions().get::<Forwarded>().is_none()) else { return Ok(None) };
-    let node = app.services().nodes.other_node(on)?;
-    if let Some((node, about)) = node.zip(request.extensions().get::<AuditSubject>()) {
+async fn other_node(app: &App, query: &StoreQuery, extensions: &Extensions) -> Result<Option<NodeId>, ApiError> {
+    let Some(on) = query.on.as_ref().filter(|_| extensions.get::<Forwarded>().is_none()) else { return Ok(None) };
+    let node = app.services().nodes.other_node(on).await?;
+    if let Some((node, about)) = node.zip(extensions.get::<AuditSubject>()) {
         about.set(|| format!("node {node}"));
     }
     Ok(node)

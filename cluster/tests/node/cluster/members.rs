@@ -80,6 +80,44 @@ fn listing_is_filtered_and_paged_across_nodes() {
 }
 
 #[test]
+fn node_with_an_old_replica_does_not_call_a_new_member_unknown() {
+    let mut cluster = Cluster::unstarted_with_fakes("behind", 3);
+    cluster.init(0);
+    cluster.add_node(1, false);
+    cluster.wait_for_nodes(2, 1);
+    cluster.crash(1);
+    cluster.add_node(2, false);
+    eventually("node-2 is up", || cluster.row(0, 2)["life"] == "up");
+
+    // Node 1 cannot learn of node 2 while the only voter is stopped.
+    cluster.signal(0, rustix::process::Signal::STOP);
+    cluster.start(1);
+    let node = cluster.node(1);
+    let commands: [&[&str]; 4] = [
+        &["fork", "--guest", "probe", "--on", "node-2"],
+        &["image", "rm", "0123abcd", "--on", "node-2"],
+        &["store", "gc", "--on", "node-2"],
+        &["store", "scrub", "--on", "node-2"],
+    ];
+    std::thread::scope(|scope| {
+        for command in commands {
+            scope.spawn(move || {
+                let refused = node.cli(&[command, &["--output", "json"]].concat());
+                assert_eq!(refused.error_code(), "NO_QUORUM", "{command:?}: {refused:?}");
+            });
+        }
+        node.http("GET", "/v1/nodes/node-2", b"").refused(503, "NO_QUORUM");
+    });
+
+    cluster.signal(0, rustix::process::Signal::CONT);
+    eventually("node 1 forks on node 2", || {
+        let forked = node.cli(commands[0]);
+        assert!(!forked.err.contains("not found"), "{forked:?}");
+        forked.code == Some(0)
+    });
+}
+
+#[test]
 fn workers_join_with_one_token_and_expire() {
     let mut cluster = Cluster::unstarted_with_fakes("pool", 4);
     cluster.node_args.extend(["--suspect-after=2s", "--cores=192"].map(str::to_owned));

@@ -88,6 +88,11 @@ impl Cluster {
             self.add_node(index, index < voters);
         }
         self.wait_for_nodes(nodes, voters);
+
+        // A node that is up may not have received the log yet. Its linearizable read waits for it.
+        for host in 1..nodes {
+            eventually("each node has the log", || self.list(host, false).is_some());
+        }
         self
     }
 

@@ -205,9 +205,10 @@ impl Nodes {
             Err(_) if is_this_one => return self.local_facts(caller).await,
             member => member?,
         };
-        // Use the local replica, which needs no quorum: monitoring matters most when the cluster has lost its quorum.
+        // A known node is found without a quorum: monitoring matters most when the cluster has lost its quorum.
         let node = match Membership::find(&member.consensus.stale(), given) {
             Err(ClusterError::UnknownNode(_)) if is_this_one => member.node(),
+            Err(ClusterError::UnknownNode(_)) => member.find_node(given).await?,
             found => found?,
         };
         if node == member.node() {
@@ -317,9 +318,9 @@ impl Nodes {
     ///
     /// # Errors
     /// [`OperationError`] if this node is not in a cluster, or no node or several nodes match.
-    pub fn other_node(&self, given: &str) -> Result<Option<NodeId>, OperationError> {
+    pub async fn other_node(&self, given: &str) -> Result<Option<NodeId>, OperationError> {
         let member = self.local.member()?;
-        let node = Membership::find(&member.consensus.stale(), given)?;
+        let node = member.find_node(given).await?;
         Ok((node != member.node()).then_some(node))
     }
 

@@ -17,8 +17,8 @@
 //!       └───────────────────────────────────────────────────────────────────────────────▶ Placed
 //! ```
 //!
-//! Stages marked `*` need a linearizable read, except for a branch. The others use the local replica, so `Leased` and `Holder` work without a
-//! leader.
+//! Stages marked `*` need a linearizable read, except for a branch. So does a name in `on` that the local replica does not know.
+//! The others use that replica, so `Leased` and `Holder` work without a leader.
 
 #[cfg(test)]
 mod tests;
@@ -74,8 +74,10 @@ impl Stage {
         match self {
             // A branch needs nothing else from the state, and its node checks again that it is open.
             Self::Named { node, .. } => !matches!(request.from, ForkSource::Machine(_)) || check_open(replica, *node).is_err(),
+            // The replica may lack a node that has just joined.
+            Self::New => request.on.as_deref().is_some_and(|on| is_unknown_name(replica, on)),
             Self::Lookup | Self::Placement(_) => true,
-            Self::New | Self::Resolved(..) | Self::Shortcut(_) | Self::NoQuorum => false,
+            Self::Resolved(..) | Self::Shortcut(_) | Self::NoQuorum => false,
         }
     }
 }
@@ -178,6 +180,11 @@ fn destination(caller: &Caller, state: Option<&State>, on: &str, request: &ForkR
         (Err(_), Some(state)) => Ok(Route::Next(Stage::Named { node: Membership::find(state, on)?, is_retry: false })),
         (Err(error), None) => Err(NodeError::from(error).into()),
     }
+}
+
+/// Whether the request's `on` field is neither an address nor the name or ID of a member.
+fn is_unknown_name(state: &State, on: &str) -> bool {
+    on.parse::<NodeAddress>().is_err() && matches!(Membership::find(state, on), Err(ClusterError::UnknownNode(_)))
 }
 
 /// Checks that a node is a member and accepts new machines.
