@@ -7,8 +7,13 @@ import subprocess
 
 import psycopg2
 
-LOAD = "SELECT pg_prewarm(oid) FROM pg_class WHERE relnamespace = 'public'::regnamespace"
-# The first statement of each kind reads parts of the server's program and catalogs from disk. This saves every test that work.
+# Reads all tables, indexes and catalogs into the server's buffers, with their maps of free space and visibility.
+LOAD = """
+SELECT pg_prewarm(oid, 'buffer', fork) FROM pg_class, unnest(ARRAY['main', 'fsm', 'vm']) AS fork
+WHERE pg_relation_size(oid, fork) > 0;
+"""
+# The first statement of each kind reads parts of the server's program from disk, and so does the first commit.
+# This saves every test that work.
 WARM_UP = """
 BEGIN;
 ALTER TABLE orders ADD COLUMN unused boolean;
@@ -16,6 +21,8 @@ UPDATE customers SET balance = (SELECT sum(amount) FROM orders WHERE customer = 
 DELETE FROM orders WHERE id = 1;
 INSERT INTO orders VALUES (0, 2, 0, '');
 ROLLBACK;
+CREATE TABLE unused (id integer);
+DROP TABLE unused;
 SELECT 1;
 """
 
