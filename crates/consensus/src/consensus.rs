@@ -28,7 +28,7 @@ use super::keys::KeyTracker;
 use super::leading::Leading;
 use super::network::{Lane, Network, Transport, TransportError};
 use super::wire::{self, Registration, Request, Response, Snapshot};
-use super::{Disk, Log, Member, StateMachine, Types};
+use super::{Changes, Disk, Log, Member, StateMachine, Types};
 
 /// Maximum time that the leader spends on a request from another member.
 pub const LEADER_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -436,17 +436,10 @@ impl Consensus {
         self.inner.machine.state_and_index()
     }
 
-    /// Waits until the state or the leader changes.
-    pub async fn changed(&self) {
-        let mut metrics = self.inner.raft.metrics();
-        let seen = |now: &openraft::RaftMetrics<Types>| (now.last_applied, now.current_leader);
-        let before = seen(&metrics.borrow_watched());
-        while seen(&metrics.borrow_watched()) == before {
-            if metrics.changed().await.is_err() {
-                // Raft has stopped, so nothing will change.
-                std::future::pending::<()>().await;
-            }
-        }
+    /// Subscribes to changes of the state and of the leader. Call this before reading the state.
+    #[must_use]
+    pub fn changes(&self) -> Changes {
+        Changes::new(self.inner.raft.metrics())
     }
 
     /// Handles an encoded request from another member, and returns the encoded response.

@@ -18,7 +18,7 @@ use types::NodeId;
 
 use super::consensus::{Inner, Peer};
 use super::wire::{Registration, Response};
-use super::{Member, Types};
+use super::{Changes, Member, Types};
 
 /// Interval between passes of the control loop while the state does not change.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -82,14 +82,12 @@ impl Leading {
 
 /// Runs the control loop for as long as the member exists.
 pub(super) async fn run(member: Weak<Inner>) {
+    let Some(mut changes) = member.upgrade().map(|inner| Changes::new(inner.raft.metrics())) else { return };
     loop {
         tokio::time::sleep(CHECK_INTERVAL_MIN).await;
-        let Some(mut metrics) = member.upgrade().map(|inner| inner.raft.metrics()) else { return };
         // A newly applied entry may have freed capacity, or added tasks to place.
-        let applied = |metrics: &RaftMetrics<Types>| metrics.last_applied;
-        let before = applied(&metrics.borrow_watched());
-        let new_entry = async { while applied(&metrics.borrow_watched()) == before && metrics.changed().await.is_ok() {} };
-        let _ = tokio::time::timeout(CHECK_INTERVAL - CHECK_INTERVAL_MIN, new_entry).await;
+        let _ = tokio::time::timeout(CHECK_INTERVAL - CHECK_INTERVAL_MIN, changes.next()).await;
+
         let Some(inner) = member.upgrade() else { return };
         inner.check_state().await;
     }

@@ -18,6 +18,7 @@
 //! |---|---|
 //! | [`consensus`] | a Raft member: proposals, reads, and requests from other members |
 //! | [`leading`] | the leader's control loop, and Raft membership changes |
+//! | `changes` | subscriptions to changes of the state |
 //! | `keys` | the idempotency keys of this member's requests |
 //! | [`disk`] | the database file: durable transactions and corruption detection |
 //! | [`log`] | log storage: entries, the vote and the commit index |
@@ -29,6 +30,7 @@
 
 mod addresses;
 mod backend;
+mod changes;
 pub mod consensus;
 pub mod disk;
 mod keys;
@@ -47,6 +49,7 @@ use types::NodeId;
 use uuid::Uuid;
 
 pub use self::consensus::{Consensus, ConsensusError, Peer, RequestKey};
+pub use changes::Changes;
 pub use disk::{Disk, DiskError, Executor};
 pub use log::Log;
 pub use machine::StateMachine;

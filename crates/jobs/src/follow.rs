@@ -121,6 +121,7 @@ impl Results {
     /// Fails if the job was removed, or without a quorum. The results are then incomplete.
     pub async fn next(&mut self) -> Result<Option<Vec<TaskResult>>, OperationError> {
         let results = self.jobs.runner()?.results.clone();
+        let mut changes = self.freshness.member.consensus.changes();
         loop {
             // Read the state again for each batch: the client may be slow, and the state changes meanwhile.
             let state = self.freshness.member.consensus.stale();
@@ -150,7 +151,7 @@ impl Results {
                 return Ok(None);
             }
             drop(state);
-            let _ = tokio::time::timeout(POLL_INTERVAL, self.freshness.member.consensus.changed()).await;
+            let _ = tokio::time::timeout(POLL_INTERVAL, changes.next()).await;
             self.freshness.renew().await?;
         }
     }
@@ -184,12 +185,13 @@ impl Progress {
         }
         if self.last.is_some() {
             tokio::time::sleep(PROGRESS_INTERVAL_MIN).await;
-            let changes = async {
+            let mut changes = self.freshness.member.consensus.changes();
+            let progress = async {
                 while !self.has_changed(&self.freshness.member.consensus.stale()) {
-                    self.freshness.member.consensus.changed().await;
+                    changes.next().await;
                 }
             };
-            let _ = tokio::time::timeout(PROGRESS_INTERVAL_MAX, changes).await;
+            let _ = tokio::time::timeout(PROGRESS_INTERVAL_MAX, progress).await;
         }
         self.freshness.renew().await.ok()?;
         let state = self.freshness.member.consensus.stale();

@@ -123,16 +123,21 @@ impl Reconciler {
     }
 
     async fn run(self: Arc<Self>) {
+        let mut changes = self.member.consensus.changes();
         loop {
             self.reconcile_once().await;
+
+            // This comes before the sleep, during which a rate-limited report may become due.
+            let deadline = Instant::now() + self.idle_timeout();
             tokio::time::sleep(RECONCILE_INTERVAL_MIN).await;
+
             let news = async {
                 tokio::select! {
-                    () = self.member.consensus.changed() => {}
+                    () = changes.next() => {}
                     () = self.tasks.news.notified() => {}
                 }
             };
-            let _ = tokio::time::timeout(self.idle_timeout(), news).await;
+            let _ = tokio::time::timeout_at(deadline, news).await;
         }
     }
 

@@ -176,6 +176,11 @@ mod scripted {
     }
 
     #[test]
+    fn tasks_do_not_wait_for_periodic_checks() {
+        assert_passes(Script::Rounds);
+    }
+
+    #[test]
     fn a_name_has_one_machine() {
         assert_passes(Script::Names);
     }
