@@ -329,6 +329,8 @@ class BaseClient(ABC, Generic[N, M, G, J]):
         env: Mapping[str, str] | None = None,
         retries: int | None = None,
         task_timeout: float | None = None,
+        max_parallel: int | None = None,
+        output_limit: int | None = None,
         key: str | None = None,
         placeholders: bool = True,
         node_labels: Mapping[str, str] | None = None,
@@ -351,6 +353,9 @@ class BaseClient(ABC, Generic[N, M, G, J]):
         Code gets its input in `INPUT` and the task's number in `INDEX`. A command gets its input, as JSON unless it is a
         string, in the variable FARFORK_INPUT and in the file named by FARFORK_INPUT_FILE. The placeholders `{index}`,
         `{input}` and `{input.NAME}` are replaced textually, unless `placeholders` is false.
+
+        `task_timeout` is wall-clock time, so it includes the time in which a task waits for a CPU. `max_parallel` limits the
+        number of tasks that run at once. `output_limit` is the most that is kept of each task's output, in bytes.
 
         `key` is an idempotency key: a retry with it creates no second job. Only nodes that have `node_labels` run tasks. The
         arguments from `ram` on work as in `fork`. The tasks of `docker://IMAGE` have its user and working directory, and its
@@ -381,6 +386,8 @@ class BaseClient(ABC, Generic[N, M, G, J]):
             "env": dict(env or {}),
             "retries": retries,
             "task_deadline_ms": milliseconds(task_timeout),
+            "max_parallel": max_parallel,
+            "output_limit_bytes": output_limit,
             "key": key,
             "placeholders": None if placeholders else False,
             "json_inputs": is_json or None,

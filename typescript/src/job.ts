@@ -17,7 +17,12 @@ export type JobOptions = ({ command: Command; eval?: never } | { eval: string; c
     /** Labels that a node must have to run tasks. */
     nodeLabels?: Record<string, string>;
     retries?: number;
+    /** Wall-clock time, which includes the time in which a task waits for a CPU. */
     taskTimeoutMs?: number;
+    /** The most tasks that run at once. */
+    maxParallel?: number;
+    /** The most that is kept of each task's output; 1 MiB by default. */
+    outputLimitBytes?: number;
     /** An idempotency key: a retry with it creates no second job. */
     key?: string;
     /** Whether `{index}`, `{input}` and `{input.NAME}` are replaced textually; true by default. */
@@ -96,6 +101,8 @@ export function jobRequest(template: string, inputs: number | Iterable<unknown>,
     work: code === undefined ? { exec: argumentsOf(command) } : { eval: code },
     json_inputs: isJson,
     task_deadline_ms: options.taskTimeoutMs,
+    max_parallel: options.maxParallel,
+    output_limit_bytes: options.outputLimitBytes,
     memory_bytes: options.memoryLimitBytes,
     labels: options.nodeLabels,
     ...{ env, retries, key, placeholders, network },

@@ -305,10 +305,12 @@ test("requests for container images", async () => {
   assert.deepEqual(fork.terms.labels, { "farfork.template": image });
   assert.ok(!("name" in fork || "env" in fork || "exec" in fork));
 
-  await fake.client.submit(image, 1, { command: "true", ramBytes: 1 << 30, memoryLimitBytes: 1 << 20, nodeLabels: { zone: "a" } });
+  const limits = { memoryLimitBytes: 1 << 20, maxParallel: 2, outputLimitBytes: 9 };
+  await fake.client.submit(image, 1, { command: "true", ramBytes: 1 << 30, ...limits, nodeLabels: { zone: "a" } });
   const [prepared, job] = fake.requests.splice(0);
   assert.deepEqual([prepared.start, prepared.memory_bytes], [{ no_command: true }, 1 << 30]);
   assert.deepEqual([job.template, job.workdir, job.user, job.memory_bytes, job.labels], ["cache.1", "/app", "app", 1 << 20, { zone: "a" }]);
+  assert.deepEqual([job.max_parallel, job.output_limit_bytes], [2, 9]);
 
   await fake.client.buildTemplate("app", { base: image, login: [login], cpuModel: "x86-64-v2", warm: "true", timeoutMs: 2000 });
   const named = { name: "app", cpu_model: "x86-64-v2", start: { warm: "true", deadline_ms: 2000 } };
