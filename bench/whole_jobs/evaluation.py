@@ -34,7 +34,7 @@ with ThreadPoolExecutor(int(sys.argv[1])) as threads:
 @contextlib.contextmanager
 def prepare(options: Options) -> Iterator[Job]:
     problems = humaneval.read_lines(download())
-    programs = [humaneval.program_of(problem, problem["canonical_solution"]) for problem in problems]
+    programs = [program_of(problem) for problem in problems]
     preparation_s: dict[str, float] = {}
 
     with contextlib.ExitStack() as stack:
@@ -62,6 +62,11 @@ def prepare(options: Options) -> Iterator[Job]:
             Method("not isolated: a process for each, in one container", "other", in_processes),
         ]
         yield Job(methods, [f"{problem['task_id']}\n" for problem in problems], preparation_s, TARGET)
+
+
+def program_of(problem: dict[str, str]) -> str:
+    """Returns a program that tests the reference solution, and then prints the task's ID."""
+    return humaneval.program_of(problem, problem["canonical_solution"]) + f"print({problem['task_id']!r})\n"
 
 
 def download() -> Path:

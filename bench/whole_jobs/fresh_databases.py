@@ -64,11 +64,11 @@ def prepare(options: Options) -> Iterator[Job]:
             node.cluster.program.run("--socket", node.cluster.socket, "template", "build", shop_tests.TEMPLATE, *source, *sizes)
         node.cluster.wait_until_idle()
 
-        def on_open_connections() -> list[str]:
+        def on_new_connections() -> list[str]:
             return [result.stdout for result in shop_tests.run(client, tests)]
 
-        def on_new_connections() -> list[str]:
-            test = "import database; print(database.query(INPUT, reconnect=True))"
+        def on_open_connections() -> list[str]:
+            test = "import database; print(database.query(INPUT, reuse_connection=True))"
             return [result.stdout for result in client.submit(shop_tests.TEMPLATE, tests, eval=test).results()]
 
         def with_new_clients() -> list[str]:
@@ -83,8 +83,8 @@ def prepare(options: Options) -> Iterator[Job]:
             return docker.call(*docker.RUN, "--user=postgres", IMAGE, *command).splitlines(keepends=True)
 
         methods = [
-            node.method("a fork of the server and its open connection for each", on_open_connections),
-            node.method("a fork of the server, and a new connection, for each", on_new_connections, "other"),
+            node.method("a fork of the server, and a new connection, for each", on_new_connections),
+            node.method("a fork of the server and its open connection for each", on_open_connections, "other"),
             node.method("a fork of the server, and a new `psql`, for each", with_new_clients, "other"),
             Method("Docker: a container for each", "docker", lambda: docker.for_each(options, in_container, tests)),
             Method("one server: `CREATE DATABASE ... TEMPLATE` for each", "other", in_copies),

@@ -10,6 +10,7 @@ It saves a temporary template, which needs a user with the level `admin`.
 import argparse
 import gzip
 import json
+import signal
 import sys
 import uuid
 from pathlib import Path
@@ -19,6 +20,7 @@ import farfork
 TEMPLATE = f"humaneval-{uuid.uuid4().hex[:8]}"
 # Every fork finds these modules loaded.
 IMPORTS = "import collections, copy, hashlib, itertools, math, random, re, string, typing"
+# This is wall-clock time, in which up to 16 programs may share one core.
 TIMEOUT_S = 60
 # A job with a larger input is refused as a whole.
 INPUT_BYTES_MAX = 32 << 10
@@ -41,9 +43,17 @@ def read_samples(path: Path, problems: dict[str, dict[str, str]]) -> list[tuple[
 
 
 def program_of(problem: dict[str, str], completion: str) -> str:
-    """Returns a program that prints the task's ID if the completion passes its tests."""
-    ending = f"check({problem['entry_point']})\nprint({problem['task_id']!r})\n"
-    return f"{problem['prompt']}{completion}\n{problem['test']}\n{ending}"
+    """Returns a program that runs to its end if the completion passes its tests."""
+    return f"{problem['prompt']}{completion}\n{problem['test']}\ncheck({problem['entry_point']})\n"
+
+
+def input_of(program: str) -> str:
+    """Replaces a program that cannot be sent with one that fails, so that the others still run."""
+    try:
+        size = len(program.encode())
+    except UnicodeEncodeError:
+        return "raise ValueError('the program is not valid Unicode')"
+    return program if size <= INPUT_BYTES_MAX else "raise ValueError('the program is too long')"
 
 
 def prepare(client: farfork.Client, base: str = "python") -> None:
@@ -53,13 +63,10 @@ def prepare(client: farfork.Client, base: str = "python") -> None:
 
 
 def run(client: farfork.Client, programs: list[str]) -> list[farfork.TaskResult]:
-    too_long = "raise ValueError('the program is too long')"
-    inputs = [program if len(program.encode()) <= INPUT_BYTES_MAX else too_long for program in programs]
-
-    job = client.submit(TEMPLATE, inputs, eval="exec(INPUT, {})", task_timeout=TIMEOUT_S)
+    job = client.submit(TEMPLATE, map(input_of, programs), eval="exec(INPUT, {})", task_timeout=TIMEOUT_S)
     try:
         return job.results()
-    except KeyboardInterrupt:
+    except (KeyboardInterrupt, SystemExit):
         job.cancel()
         raise
 
@@ -77,6 +84,9 @@ def main() -> None:
     else:
         samples = [(task, problem["canonical_solution"]) for task, problem in problems.items()]
 
+    # Clean up after SIGTERM too, with which CI systems cancel a run.
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+
     client = farfork.Client()
     prepare(client, arguments.template)
     try:
@@ -84,13 +94,13 @@ def main() -> None:
     finally:
         client.remove_template(TEMPLATE)
 
-    # A completion that calls `exit()` ends without an error, but before its tests.
+    # Evaluated code that calls `exit()` fails, so a success has run all its tests.
     passed = 0
     for (task, _), result in zip(samples, results, strict=True):
-        if result.is_success and result.stdout.endswith(f"{task}\n"):
+        if result.is_success:
             passed += 1
         else:
-            print(task, "failed:", result.reason or result.stderr.strip().rpartition("\n")[2])
+            print(task, "failed:", result.detail or result.reason)
     print(passed, "of", len(samples), "programs passed")
 
 

@@ -9,6 +9,8 @@ It saves a temporary template, which needs a user with the level `admin`.
 
 import argparse
 import contextlib
+import signal
+import sys
 import uuid
 from pathlib import Path
 
@@ -57,6 +59,9 @@ def main() -> None:
     parser.add_argument("--state-mib", type=int, default=STATE_MIB)
     parser.add_argument("--depth", type=int, default=DEPTH)
     arguments = parser.parse_args()
+
+    # Clean up after SIGTERM too, with which CI systems cancel a run.
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
 
     client = farfork.Client()
     prepare(client, arguments.template, arguments.ram_mib, arguments.state_mib)

@@ -167,14 +167,15 @@ def run_example(name: str, *arguments: str | Path) -> str:
 
 def test_humaneval_example_counts_only_programs_that_reach_the_end_of_their_tests(tmp_path: Path) -> None:
     problem = {"task_id": "t/0", "prompt": "def f():\n", "entry_point": "f", "test": "def check(f):\n    assert f() == 1"}
-    bodies = ["return 1", "return 2", "raise SystemExit", "return 1" + " " * 40_000]
-    samples = [{"task_id": "t/0", "completion": f"    {body}"} for body in bodies]
+    correct = ["return 1", "print('x' * 2_000_000); return 1", "return 1\nimport io, sys; sys.stdout = io.StringIO()"]
+    wrong = ["return 2", "raise SystemExit", "import os; os._exit(0)", "return 1" + " " * 40_000, "return 1 # \ud835"]
+    samples = [{"task_id": "t/0", "completion": f"    {body}"} for body in correct + wrong]
     (tmp_path / "problems").write_text(json.dumps(problem))
     (tmp_path / "samples").write_text("\ufeff" + "".join(json.dumps(sample) + "\r\n\r\n" for sample in samples))
 
     output = run_example("humaneval", tmp_path / "problems", tmp_path / "samples")
-    assert "t/0 failed: AssertionError" in output and "too long" in output, output
-    assert output.endswith("1 of 4 programs passed\n"), output
+    assert all(cause in output for cause in ("t/0 failed: AssertionError", "too long", "not valid Unicode")), output
+    assert "failed: None" not in output and output.endswith("3 of 8 programs passed\n"), output
 
 
 def test_large_search_example_finds_the_path_that_replaying_finds() -> None:
@@ -409,11 +410,14 @@ def test_requests_for_container_images(fake: FakeNode) -> None:
     assert (fork["from"], fork["tenant"], fork["limit_bytes"]) == ({"template": "cache.1"}, "red", 1 << 20)
     assert fork["terms"]["labels"] == {"farfork.template": image} and not fork.keys() & {"name", "env", "exec"}
 
-    fake.client.submit(image, 1, command="true", memory_limit=1 << 20, node_labels={"zone": "a"})
+    fake.client.submit(
+        image, 1, command="true", memory_limit=1 << 20, node_labels={"zone": "a"}, max_parallel=2, output_limit=9
+    )
     build, job = fake.requests[-2:]
     assert build["start"] == {"no_command": True} and "memory_bytes" not in build
     assert (job["template"], job["workdir"], job["user"]) == ("cache.1", "/app", "app")
     assert (job["memory_bytes"], job["labels"]) == (1 << 20, {"zone": "a"})
+    assert (job["max_parallel"], job["output_limit_bytes"]) == (2, 9)
 
     fake.client.build_template("app", image, login=[login], cpu_model="x86-64-v2", warm="true", network=True, timeout=2)
     build = fake.requests[-1]

@@ -1,6 +1,6 @@
 """Runs in the guest while its template is built: starts PostgreSQL, connects to it, and warms it up.
 
-Each fork continues from there, with its own copy of the server and of this open connection.
+Each fork continues from there, with its own copy of the server.
 """
 
 import subprocess
@@ -30,14 +30,18 @@ subprocess.run(["pg_ctlcluster", "15", "main", "start"], stdin=subprocess.DEVNUL
 connection = psycopg2.connect(user="postgres", dbname="shop")
 
 
-def query(statements: str, reconnect: bool = False) -> object:
-    """Runs SQL statements, and returns the first value of the last one."""
-    session = psycopg2.connect(connection.dsn) if reconnect else connection
+def query(statements: str, reuse_connection: bool = False) -> object:
+    """Runs SQL statements on a new connection, and returns the first value of the last one.
+
+    The template's connection is a little faster. But its server process was seeded before the fork, so `random()` and
+    `gen_random_uuid()` return the same values in every machine.
+    """
+    session = connection if reuse_connection else psycopg2.connect(connection.dsn)
     session.autocommit = True
     with session.cursor() as cursor:
         cursor.execute(statements)
         return cursor.fetchone()[0]
 
 
-query(LOAD)
-query(WARM_UP)
+query(LOAD, reuse_connection=True)
+query(WARM_UP, reuse_connection=True)

@@ -8,6 +8,7 @@ The first run builds the template `shop`, which stays for later runs. That needs
 that reach Docker Hub and Debian's mirror. On the software CPU, installing PostgreSQL takes many minutes.
 """
 
+import signal
 import sys
 from pathlib import Path
 
@@ -18,6 +19,7 @@ CONTEXT = Path(__file__).parent
 MAIN = "env PYTHONPATH=/shop python3 /usr/lib/farfork/main.py database"
 RAM_MIB = 512
 TESTS = 100
+TIMEOUT_S = 120
 
 # Closes one customer's account. It fails on a database that another test has used, which has the column and order 0 already.
 TEST = """
@@ -39,10 +41,18 @@ def tests() -> dict[str, str]:
 
 
 def run(client: farfork.Client, statements: list[str]) -> list[farfork.TaskResult]:
-    return client.submit(TEMPLATE, statements, eval="import database; print(database.query(INPUT))").results()
+    job = client.submit(TEMPLATE, statements, eval="import database; print(database.query(INPUT))", task_timeout=TIMEOUT_S)
+    try:
+        return job.results()
+    except (KeyboardInterrupt, SystemExit):
+        job.cancel()
+        raise
 
 
 def main() -> None:
+    # Clean up after SIGTERM too, with which CI systems cancel a run.
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+
     client = farfork.Client()
     client.build_template(TEMPLATE, context=CONTEXT, ram=RAM_MIB << 20, main=MAIN, log=sys.stderr)
 
@@ -52,7 +62,7 @@ def main() -> None:
         if result.stdout == f"{value}\n":
             passed += 1
         else:
-            print(f"test {result.task} failed: expected {value}, got", result.stdout, result.stderr, result.reason or "")
+            print(f"test {result.task} failed: expected {value}, got", result.stdout, result.stderr, result.detail or "")
 
     print(passed, "of", TESTS, "tests passed")
     sys.exit(0 if passed == TESTS else 1)
