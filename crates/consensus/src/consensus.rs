@@ -492,7 +492,6 @@ impl Inner {
             return Err(ConsensusError::Stopped { why });
         }
         let deadline = Instant::now() + timeout;
-        let own = Peer { node: self.me.0, is_voter: self.raft.voter_ids().any(|voter| voter == self.me), name: None };
         let key = if let Request::Propose { key, .. } = request { *key } else { None };
         let mut may_be_committed = false;
         loop {
@@ -504,7 +503,10 @@ impl Inner {
             let target = self.presumed_leader();
             let response = match &target {
                 Some((Some(leader), _)) if *leader == self.me => {
-                    Ok(self.handle_as_leader(own.clone(), request.clone(), left).await)
+                    // This node may have become a voter since the first attempt.
+                    let is_voter = self.raft.voter_ids().any(|voter| voter == self.me);
+                    let own = Peer { node: self.me.0, is_voter, name: None };
+                    Ok(self.handle_as_leader(own, request.clone(), left).await)
                 }
                 Some((member, address)) => self.ask(*member, address, request, left).await,
                 None => Ok(Response::NotLeader(None)),

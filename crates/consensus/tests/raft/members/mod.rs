@@ -2,6 +2,7 @@
 //! client calls. See [`world`] for the members, and [`clients`] for the requests.
 
 mod clients;
+mod first;
 mod world;
 
 use vm::harness::{count, held, seed};

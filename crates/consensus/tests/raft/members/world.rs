@@ -73,8 +73,8 @@ fn name_of(number: usize) -> String {
 }
 
 /// Transport that opens a TCP connection for each message.
-struct Tcp {
-    own: NodeId,
+pub(super) struct Tcp {
+    pub(super) own: NodeId,
 }
 
 impl Transport for Tcp {
