@@ -27,7 +27,7 @@ use membership::capacity::{Priority, ROOM_TIMEOUT, RoomRequest};
 use membership::labels::NETWORK;
 use membership::peers::{self, CallError, TRANSFER_TIMEOUT};
 use membership::placing::{RoomSearch, name_of, needs_on};
-use membership::{LocalNode, Membership, OperationError};
+use membership::{LocalNode, OperationError, node_names};
 use node::lifecycle::Step;
 use node::published::{Ports, Published};
 use node::registry::Machine;
@@ -128,7 +128,7 @@ impl Moves {
     pub(crate) async fn move_unit(self: &Arc<Self>, unit: Unit, to: Option<&str>) -> Result<Departure, OperationError> {
         let this = Arc::clone(self);
         let state = self.histories.state_with_histories().await?;
-        let to = to.map(|to| Membership::find(&state, to)).transpose()?;
+        let to = to.map(|to| node_names::find(&state, to)).transpose()?;
         run_to_completion(async move {
             match to {
                 Some(to) => this.move_with_volumes(&unit, to, None).await,

@@ -25,7 +25,7 @@ use membership::background::run_to_completion;
 use membership::capacity::ROOM_TIMEOUT;
 use membership::peers::{MachineRequest, TRANSFER_TIMEOUT};
 use membership::placing::{RoomSearch, check_format, needs_on};
-use membership::{ClusterError, LocalNode, Membership, OperationError, ServiceError};
+use membership::{ClusterError, LocalNode, OperationError, ServiceError, node_names};
 use node::lifecycle::Step;
 use node::registry::Machine;
 use node::service::{ForkFrom, ForkSpec, Transition};
@@ -227,7 +227,7 @@ impl Pauses {
             let joins = Vec::from_iter(group.iter().flat_map(|(record, _)| record.terms.networks.clone()));
             let home = Box::pin(self.forks.networks.home(&found.record.tenant, &joins, &ids)).await?;
             let nodes = match (&request.on, home) {
-                (Some(on), _) => vec![Membership::find(&state, on)?],
+                (Some(on), _) => vec![node_names::find(&state, on)?],
                 (None, Some(home)) => vec![home],
                 (None, None) => nodes_for(&state, &group, &holders[0].1),
             };

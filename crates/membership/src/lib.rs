@@ -19,7 +19,7 @@
 //! | [`peers`], [`forward`] | typed calls to other nodes; forwarding of whole HTTP requests |
 //! | [`labels`] | the features that nodes advertise |
 //! | [`directory`], `locate` | the voters' list of all machines; the search for a machine on the other nodes |
-//! | [`placing`] | placement queries on the cluster's state |
+//! | [`placing`], [`node_names`] | placement queries on the cluster's state; finding a node by its name or ID |
 //! | `local`, [`operation_error`], [`background`] | [`LocalNode`], [`OperationError`] and background tasks, for all services |
 #![forbid(unsafe_code)]
 
@@ -37,6 +37,7 @@ pub mod join;
 pub mod labels;
 mod local;
 mod locate;
+pub mod node_names;
 pub mod operation_error;
 pub mod peers;
 pub mod placing;
@@ -51,7 +52,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::ShortId;
 use consensus::wire::MESSAGE_BYTES_MAX;
 use consensus::{Consensus, ConsensusError, Disk, RequestKey};
 use control::catalog::Catalog;
@@ -430,37 +430,6 @@ impl Membership {
         let addresses =
             self.consensus.voters().into_iter().filter_map(|voter| Some(state.nodes.get(&voter)?.facts.address.to_string()));
         addresses.collect()
-    }
-
-    /// Finds a node by its name, its ID, or the last digits of its ID.
-    ///
-    /// # Errors
-    /// Fails if no node matches, or several do.
-    pub fn find(state: &State, given: &str) -> Result<NodeId, ClusterError> {
-        let by_name = state.nodes.iter().find(|(_, node)| node.facts.name.as_str() == given).map(|(id, _)| *id);
-        if let Some(id) = by_name {
-            return Ok(id);
-        }
-        let unknown = || ClusterError::UnknownNode(given.to_owned());
-        let short = ShortId::parse(given).map_err(|_| unknown())?;
-        let named: Vec<NodeId> = state.nodes.keys().filter(|node| short.matches(node.as_uuid())).copied().collect();
-        match named.as_slice() {
-            [node] => Ok(*node),
-            [] => Err(unknown()),
-            several => Err(ClusterError::AmbiguousNode { given: given.to_owned(), count: several.len() }),
-        }
-    }
-
-    /// Like [`Self::find`], in this node's replica. A node that has just joined may be missing there, so an unknown name needs a
-    /// linearizable read.
-    ///
-    /// # Errors
-    /// Fails if no node matches, if several do, or if the read reaches no quorum.
-    pub async fn find_node(&self, given: &str) -> Result<NodeId, ClusterError> {
-        match Self::find(&self.consensus.stale(), given) {
-            Err(ClusterError::UnknownNode(_)) => Self::find(&*self.read().await?, given),
-            found => found,
-        }
     }
 
     /// Announces an image to the cluster, and points a template name at it. Can be retried safely with the same idempotency key

@@ -9,7 +9,7 @@ use api::{Caller, Denied};
 use control::catalog::Catalog;
 use control::leader::UNNEEDED_TIMEOUT;
 use control::state::{ImageKey, Level};
-use membership::{LocalNode, OperationError, peers};
+use membership::{LocalNode, OperationError, node_names, peers};
 use node::registry::{self, Origin};
 use node::service::Service;
 use node::view;
@@ -57,7 +57,7 @@ impl Images {
     ) -> Result<String, OperationError> {
         if let Some(on) = on.filter(|_| !is_forwarded) {
             let member = self.local.member()?;
-            let node = member.find_node(on).await?;
+            let node = node_names::look_up(member, on).await?;
             if node != member.node() {
                 return Ok(member.call(node, &peers::remove_image(&given).by(caller), REMOVE_TIMEOUT).await?.removed);
             }

@@ -26,7 +26,7 @@ use membership::directory::{DirectoryRequest, DirectoryResponse, Entry};
 use membership::forward::{Body, Forwarded, Lane};
 use membership::placing::name_of;
 use membership::token::JoinToken;
-use membership::{ClusterError, LocalNode, Membership, OperationError, peers};
+use membership::{ClusterError, LocalNode, Membership, OperationError, node_names, peers};
 use node::{NodeError, ShortId};
 use tokio::time::Instant;
 use types::{Digest, FullName, Name, NodeId};
@@ -153,7 +153,7 @@ impl Nodes {
     pub async fn change_node(&self, given: &str, change: Change, by: Option<Forwarded>) -> Result<Vec<String>, OperationError> {
         Forwarded::check_voter(by)?;
         let member = self.local.member()?;
-        let node = match Membership::find(&*member.read().await?, given) {
+        let node = match node_names::find(&*member.read().await?, given) {
             // An admitted node may not have registered yet. Accepting its full ID lets a lost certificate be revoked before it
             // is used.
             Err(ClusterError::UnknownNode(_)) if change == Change::Revoke => {
@@ -206,9 +206,9 @@ impl Nodes {
             member => member?,
         };
         // A known node is found without a quorum: monitoring matters most when the cluster has lost its quorum.
-        let node = match Membership::find(&member.consensus.stale(), given) {
+        let node = match node_names::find(&member.consensus.stale(), given) {
             Err(ClusterError::UnknownNode(_)) if is_this_one => member.node(),
-            Err(ClusterError::UnknownNode(_)) => member.find_node(given).await?,
+            Err(ClusterError::UnknownNode(_)) => node_names::look_up(member, given).await?,
             found => found?,
         };
         if node == member.node() {
@@ -320,7 +320,7 @@ impl Nodes {
     /// [`OperationError`] if this node is not in a cluster, or no node or several nodes match.
     pub async fn other_node(&self, given: &str) -> Result<Option<NodeId>, OperationError> {
         let member = self.local.member()?;
-        let node = member.find_node(given).await?;
+        let node = node_names::look_up(member, given).await?;
         Ok((node != member.node()).then_some(node))
     }
 

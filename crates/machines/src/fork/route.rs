@@ -6,7 +6,7 @@
 //!       │                                   ▼
 //!       ├─ `on` is a name or ID ────────▶ Named* ─▶ Member, Offer or Here
 //!       │
-//!       ├─ unknown template ──▶ Lookup* ─▶ as below
+//!       ├─ unknown template, or a digest that was not found Here ──▶ Lookup* ─▶ as below
 //!       ├─ no cluster, or not one of its images ────────────────────────────────────────▶ Here
 //!       ├─ one child, and this node has the whole image and a free processor ───────────▶ Leased
 //!       ▼                                                                                   │ no room
@@ -32,7 +32,7 @@ use control::command::Refusal;
 use control::place::{Loads, Plan, Verdict};
 use control::state::{Holder, ImageKey, Life, Node, State};
 use membership::placing::name_of;
-use membership::{ClusterError, Membership, OperationError, labels};
+use membership::{ClusterError, Membership, OperationError, labels, node_names};
 use node::{NodeAddress, NodeError};
 use types::{NodeId, Tenant};
 
@@ -58,7 +58,7 @@ pub(crate) enum Stage {
         node: NodeId,
         is_retry: bool,
     },
-    /// The local replica does not know the template, which may just have been built on another node.
+    /// The local replica does not know the template or digest, which may just have been built on another node.
     Lookup,
     /// The fork cannot use this node's capacity lease. Try sending it directly to a node that has the whole image.
     Shortcut(ImageKey),
@@ -177,14 +177,14 @@ fn destination(caller: &Caller, state: Option<&State>, on: &str, request: &ForkR
             caller.check_may_name_nodes()?;
             Ok(if state.is_some() { Route::Resolve(address) } else { Route::Peer(address) })
         }
-        (Err(_), Some(state)) => Ok(Route::Next(Stage::Named { node: Membership::find(state, on)?, is_retry: false })),
+        (Err(_), Some(state)) => Ok(Route::Next(Stage::Named { node: node_names::find(state, on)?, is_retry: false })),
         (Err(error), None) => Err(NodeError::from(error).into()),
     }
 }
 
 /// Whether the request's `on` field is neither an address nor the name or ID of a member.
 fn is_unknown_name(state: &State, on: &str) -> bool {
-    on.parse::<NodeAddress>().is_err() && matches!(Membership::find(state, on), Err(ClusterError::UnknownNode(_)))
+    on.parse::<NodeAddress>().is_err() && matches!(node_names::find(state, on), Err(ClusterError::UnknownNode(_)))
 }
 
 /// Checks that a node is a member and accepts new machines.

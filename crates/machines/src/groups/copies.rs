@@ -18,7 +18,7 @@ use membership::background::run_to_completion;
 use membership::capacity::ROOM_TIMEOUT;
 use membership::peers::{Call, Message};
 use membership::placing::name_of;
-use membership::{ClusterError, LocalNode, Membership, OperationError};
+use membership::{ClusterError, LocalNode, OperationError, node_names};
 use node::service::{Capture, ForkSpec, Offer, remote_fork_timeout};
 use node::view::us;
 use node::{MachineGuard, NodeError, Service};
@@ -132,7 +132,7 @@ impl Copies {
     pub(super) async fn find_open(&self, given: &str) -> Result<NodeId, OperationError> {
         let member = self.local.member()?;
         let find =
-            |state: &control::State| Membership::find(state, given).and_then(|node| check_open(state, node).map(|()| node));
+            |state: &control::State| node_names::find(state, given).and_then(|node| check_open(state, node).map(|()| node));
         if let Ok(node) = find(&member.consensus.stale()) {
             return Ok(node);
         }
