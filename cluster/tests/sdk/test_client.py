@@ -158,10 +158,11 @@ def test_examples(example: str, says: str, tmp_path: Path) -> None:
 
 
 def run_example(name: str, *arguments: str | Path) -> str:
-    before = client.templates()
+    before = [template.name for template in client.templates()]
     command = [sys.executable, CHECKOUT / f"python/examples/{name}.py", "--template=py", *arguments]
     output = subprocess.check_output(command, text=True)
-    assert not client.machines() and client.templates() == before
+    assert not client.machines()
+    assert [template.name for template in client.templates()] == before
     return output
 
 

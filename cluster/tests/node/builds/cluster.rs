@@ -75,6 +75,7 @@ fn real_node_without_guest_files_leaves_builds_to_others() {
     cluster.node_env.push(("FARFORK_GUESTS", no_guests.path().to_owned()));
     cluster.add_node(1, false);
     cluster.wait_for_nodes(2, 1);
+    cluster.wait_for_log(1);
     assert!(cluster.node(1).log().contains("leaves builds to others"));
 
     // Each name has its own choice of node. A build that gets the registry's response has run on the node with guest files.

@@ -18,6 +18,7 @@ fn machines_are_placed_on_nodes_with_a_compatible_cpu() {
     cluster.node_args = engine("in_software=1");
     cluster.add_node(1, false);
     cluster.wait_for_nodes(2, 1);
+    cluster.wait_for_log(1);
     assert_eq!([0, 1].map(|host| cluster.row(0, host)["cpu"]["kind"].clone()), ["kvm", "soft"]);
     let table = cluster.node(0).cli(&["node", "ls"]).out;
     assert!(table.contains(" CPU ") && table.contains(" soft "), "{table}");

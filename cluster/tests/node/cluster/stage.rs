@@ -88,12 +88,13 @@ impl Cluster {
             self.add_node(index, index < voters);
         }
         self.wait_for_nodes(nodes, voters);
-
-        // A node that is up may not have received the log yet. Its linearizable read waits for it.
-        for host in 1..nodes {
-            eventually("each node has the log", || self.list(host, false).is_some());
-        }
+        (1..nodes).for_each(|host| self.wait_for_log(host));
         self
+    }
+
+    /// Waits until a node has received the log, which it may lack although it is up. Its linearizable read needs it.
+    pub(crate) fn wait_for_log(&self, host: usize) {
+        eventually("the node has the log", || self.list(host, false).is_some());
     }
 
     /// Like `unstarted`, with fake engines.

@@ -99,7 +99,7 @@ fn job_and_task_deadlines_stop_tasks() {
 #[test]
 fn all_tasks_succeed_while_nodes_drain_and_restart() {
     let mut cluster = fakes("jobs-h");
-    let request = with(job(600, &["sleep", "200"]), json!({ "replicas": 3, "retries": 20, "max_parallel": 30 }));
+    let request = with(job(600, &["sleep", "700"]), json!({ "replicas": 3, "retries": 20, "max_parallel": 30 }));
     let id = submit_ok(cluster.node(0), &request);
     eventually("some tasks have finished", || show(cluster.node(0), &id).is_some_and(|job| counts(&job)[2] > 30));
     cluster.node(0).json(&["node", "drain", "node-2"]);
@@ -114,7 +114,10 @@ fn all_tasks_succeed_while_nodes_drain_and_restart() {
         cluster.wait(host);
         cluster.start(host);
         eventually("the node is up and has the template", || {
-            cluster.row(at, host)["life"] == "up" && cluster.row(at, host)["images"] == 1
+            // Only a running job brings the template back.
+            let has_ended = show(cluster.node(at), &id).is_some_and(|job| counts(&job)[2] == 600);
+            let row = cluster.row(at, host);
+            row["life"] == "up" && (row["images"] == 1 || has_ended)
         });
         println!("node {host} is back: {}", show(cluster.node(at), &id).unwrap()["job"]["counts"]);
     }
