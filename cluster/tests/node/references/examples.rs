@@ -276,7 +276,7 @@ pub(super) const SECTIONS: [(&str, &[Example]); 14] = [
             runs(
                 "events_follow",
                 &[
-                    "curl --silent --unix-socket /run/farfork/farfork.sock 'http://node/v1/events?after=0&follow=false&type=job' | grep ^event",
+                    "curl --silent --unix-socket /run/farfork/farfork.sock 'http://node/v1/events?after=0&follow=false&type=machine.started,machine.ended' | sed -n 's/^data: //p' | jq -r .type | sort -u",
                 ],
             ),
             runs("cluster_node", &["ask /v1/nodes/node-1"]),
