@@ -355,7 +355,7 @@ class BaseClient(ABC, Generic[N, M, G, J]):
         `{input}` and `{input.NAME}` are replaced textually, unless `placeholders` is false.
 
         `task_timeout` is wall-clock time, so it includes the time in which a task waits for a CPU. `max_parallel` limits the
-        number of tasks that run at once. `output_limit` is the most that is kept of each task's output, in bytes.
+        number of tasks that run at once. `output_limit` is the maximum size of each task's stored output, in bytes.
 
         `key` is an idempotency key: a retry with it creates no second job. Only nodes that have `node_labels` run tasks. The
         arguments from `ram` on work as in `fork`. The tasks of `docker://IMAGE` have its user and working directory, and its

@@ -19,9 +19,9 @@ export type JobOptions = ({ command: Command; eval?: never } | { eval: string; c
     retries?: number;
     /** Wall-clock time, which includes the time in which a task waits for a CPU. */
     taskTimeoutMs?: number;
-    /** The most tasks that run at once. */
+    /** The maximum number of tasks that run at once. */
     maxParallel?: number;
-    /** The most that is kept of each task's output; 1 MiB by default. */
+    /** The maximum size of each task's stored output; 1 MiB by default. */
     outputLimitBytes?: number;
     /** An idempotency key: a retry with it creates no second job. */
     key?: string;
