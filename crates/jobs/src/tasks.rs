@@ -49,7 +49,7 @@ pub struct Tasks {
     keeper: Keeper,
     forks: Semaphore,
     inner: Mutex<Inner>,
-    /// Notified when a task has ended and is to be reported.
+    /// Notified when a task has ended and is to be reported, or when tasks can start because their image is open.
     pub news: Notify,
 }
 

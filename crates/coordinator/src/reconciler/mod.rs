@@ -127,7 +127,7 @@ impl Reconciler {
         loop {
             self.reconcile_once().await;
 
-            // This comes before the sleep, during which a rate-limited report may become due.
+            // Compute the deadline before the sleep, during which a rate-limited report may become due.
             let deadline = Instant::now() + self.idle_timeout();
             tokio::time::sleep(RECONCILE_INTERVAL_MIN).await;
 
@@ -445,7 +445,10 @@ impl Reconciler {
                 inner.opening.remove(&key);
                 let Err(error) = opened else {
                     inner.failed.remove(&key);
-                    inner.ordered.insert(key, sources);
+                    // Tasks may be waiting for the image. If its fetch keeps failing, later opens wait for the periodic check.
+                    if inner.ordered.insert(key, sources).is_none() {
+                        reconciler.tasks.news.notify_one();
+                    }
                     return;
                 };
                 tracing::warn!(image = %key, %error, remedy = error.remedy(), "cannot open an image");

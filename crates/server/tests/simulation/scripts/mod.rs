@@ -78,7 +78,7 @@ pub(crate) async fn run(world: Arc<World>, script: Script) -> Outcome {
             Script::GivingUp => world.process(host).run(capacity::give_up).await,
             Script::Evacuation => world.process(0).run(capacity::evacuate).await,
             Script::Keys => world.process(0).run(keys::change_records).await,
-            Script::Rounds => world.process(host).run(rounds::follow_each_other).await,
+            Script::Rounds => world.process(0).run(rounds::follow_each_other).await,
             Script::Volumes => world.process(host).run(volumes::follow_their_writer).await,
             Script::Backup => world.process(0).run(backups::back_up_and_restore).await,
             Script::Stops => stops::lose_the_quorum(&world, host).await,
