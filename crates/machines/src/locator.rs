@@ -410,6 +410,7 @@ impl Locator {
                 return Ok(Location::Paused(id));
             }
         }
+        let searched = member.others();
         let otherwise = match member.locate(given, caller).await {
             Ok(Some(node)) => return Ok(Location::Node(node)),
             Ok(None) => Ok(Location::Nowhere),
@@ -418,6 +419,13 @@ impl Locator {
         };
         if let Some(id) = self.find_paused(caller, given).await? {
             return Ok(Location::Paused(id));
+        }
+
+        // That read has updated the replica, which may have lacked a node that has just joined or returned.
+        if member.others().iter().any(|node| !searched.contains(node))
+            && let Some(node) = member.locate(given, caller).await?
+        {
+            return Ok(Location::Node(node));
         }
 
         // A saved machine will run again, so a client must not take it for gone.

@@ -166,7 +166,7 @@ impl Forks {
         })
     }
 
-    /// Returns the stage at which to continue after placement has failed, or the error if it is final.
+    /// Returns the stage at which to continue after a stage has failed, or the error if it is final.
     async fn recover(
         &self,
         request: &ForkRequest,
@@ -174,6 +174,13 @@ impl Forks {
         error: OperationError,
         attempts: Attempts,
     ) -> Result<Stage, OperationError> {
+        // A digest is tried here first, because an image that only this node has needs no read of the cluster's state.
+        let is_digest = matches!(&request.from, ForkSource::Image(given) if given.parse::<Digest>().is_ok());
+        let is_unknown = ErrorCode::of(error.code()) == Some(ErrorCode::UnknownImage);
+        if matches!(stage, Stage::New) && is_digest && is_unknown && self.local.member().is_ok() {
+            return Ok(Stage::Lookup);
+        }
+
         let (Stage::Shortcut(image) | Stage::Placement(image)) = stage else { return Err(error) };
         if matches!(error, OperationError::Cluster(ClusterError::Consensus(ConsensusError::NoQuorum { .. }))) {
             tracing::info!("no quorum: forking on this node, if it has the image");

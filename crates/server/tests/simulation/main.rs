@@ -181,6 +181,11 @@ mod scripted {
     }
 
     #[test]
+    fn an_old_replica_hides_no_machine_or_image() {
+        assert_passes(Script::Replicas);
+    }
+
+    #[test]
     fn a_name_has_one_machine() {
         assert_passes(Script::Names);
     }

@@ -8,6 +8,7 @@ mod groups;
 mod keys;
 mod machines;
 mod recovery;
+mod replicas;
 mod rounds;
 mod stops;
 mod volumes;
@@ -48,6 +49,7 @@ pub(crate) enum Script {
     Evacuation,
     Keys,
     Rounds,
+    Replicas,
     Volumes,
     Groups,
     GroupFaults,
@@ -82,6 +84,7 @@ pub(crate) async fn run(world: Arc<World>, script: Script) -> Outcome {
             Script::Volumes => world.process(host).run(volumes::follow_their_writer).await,
             Script::Backup => world.process(0).run(backups::back_up_and_restore).await,
             Script::Stops => stops::lose_the_quorum(&world, host).await,
+            Script::Replicas => replicas::catch_up_before_refusing(&world).await,
             Script::Groups => groups::stay_together(&world, host).await,
             Script::GroupFaults => groups::survive_faults(&world).await,
             Script::Recovery => recovery::lose_the_majority(&world).await,
