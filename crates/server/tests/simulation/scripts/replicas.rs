@@ -17,7 +17,7 @@ use crate::world::World;
 /// The host without a vote, which the others do not need for a quorum.
 const BEHIND: usize = 3;
 const RETURNING: usize = 2;
-/// How long after the start of a request the log arrives.
+/// The replication lag: the time from the start of a request until the node receives the log again.
 const LAG: Duration = Duration::from_millis(500);
 
 pub(super) async fn catch_up_before_refusing(world: &Arc<World>) -> Outcome {
