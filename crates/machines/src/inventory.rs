@@ -1,6 +1,6 @@
 //! Lists, describes and kills machines, and changes their lifetimes and network rules.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,6 +10,7 @@ use api::wire::{Egress, Failure, KillAnswer, KillRequest, Listed, Machine, Machi
 use api::{Caller, ErrorCode};
 use control::state::format::WITH_CATALOG;
 use futures_util::StreamExt;
+use futures_util::future::join_all;
 use membership::background::run_to_completion;
 use membership::directory::DirectoryRequest;
 use membership::peers::{self, CallError, TRANSFER_TIMEOUT};
@@ -27,6 +28,7 @@ use crate::error::HistoryError;
 use crate::locator::{Location, Locator};
 use crate::names::template_name;
 use crate::pause::Pauses;
+use crate::sweep::sweep;
 
 /// Timeout for other nodes to list their machines.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -78,7 +80,28 @@ impl Machines {
         is_forwarded: bool,
         query: MachinesQuery,
     ) -> Result<MachinesAnswer, OperationError> {
-        let (owner, filter) = (caller.clone(), query.clone());
+        let (mut answer, mut has_more) = match self.local.member().ok().filter(|_| !is_forwarded) {
+            Some(member) => self.list_everywhere(member, caller, &query).await?,
+            None => (self.list_here(caller, &query).await?, false),
+        };
+
+        answer.machines.sort_by_key(|machine| machine.id);
+        let limit = query.limit.map_or(usize::MAX, |limit| limit.get() as usize);
+        has_more |= answer.machines.len() > limit;
+        answer.machines.truncate(limit);
+        let mut templates = HashMap::new();
+        for machine in answer.machines.iter_mut().filter(|machine| !is_forwarded && machine.template.is_none()) {
+            let key = (machine.tenant.clone(), machine.origin_digest.clone());
+            let template = templates.entry(key).or_insert_with(|| self.template_of(machine));
+            machine.template.clone_from(template);
+        }
+        answer.next = answer.machines.last().filter(|_| has_more).map(|machine| machine.id);
+        Ok(answer)
+    }
+
+    async fn list_here(&self, caller: &Caller, query: &MachinesQuery) -> Result<MachinesAnswer, OperationError> {
+        let owner = caller.clone();
+        let filter = query.clone();
         let list = move |service: &Service| {
             // Look up each image's resident percentage only once, since thousands of machines may share one image.
             let mut percents: HashMap<ImageId, Option<u8>> = HashMap::new();
@@ -92,25 +115,57 @@ impl Machines {
                 visible.map(|facts| machine(facts, digest(facts), &mut percent)).filter(|machine| filter.wants(machine));
             Ok(listed.collect())
         };
+
         let machines = self.local.host().run_read_only(list).await?;
-        let mut answer = MachinesAnswer { machines, unheard: Vec::new(), saved: self.locator.saved_here(caller), next: None };
+        Ok(MachinesAnswer { machines, unheard: Vec::new(), saved: self.locator.saved_here(caller), next: None })
+    }
+
+    /// Lists the machines of all nodes, and those that were lost with their nodes. Also returns whether a node has more.
+    async fn list_everywhere(
+        &self,
+        member: &Membership,
+        caller: &Caller,
+        query: &MachinesQuery,
+    ) -> Result<(MachinesAnswer, bool), OperationError> {
+        let list_on = |node: NodeId| async move {
+            if node == member.node() {
+                self.list_here(caller, query).await
+            } else {
+                Ok(list_on_other(member, node, caller, query).await?)
+            }
+        };
+        let lost = async {
+            let request = DirectoryRequest::Lost(caller.tenant().cloned());
+            if query.state == Listed::Running { Vec::new() } else { member.ask_voters(request).await }
+        };
+        // A list does not wait for a quorum.
+        let (responses, lost) = tokio::join!(sweep(member, list_on, async { member.consensus.stale() }), lost);
+
+        let mut answer = MachinesAnswer { machines: Vec::new(), unheard: Vec::new(), saved: Vec::new(), next: None };
+        let mut machines: BTreeMap<MachineId, Machine> = BTreeMap::new();
         let mut has_more = false;
-        if let Some(member) = self.local.member().ok().filter(|_| !is_forwarded) {
-            answer.machines.iter_mut().for_each(|machine| machine.node = Some(member.node()));
-            has_more = list_elsewhere(member, caller, &query, &mut answer).await;
+        for (node, response) in responses {
+            match response {
+                Ok(there) => {
+                    has_more |= there.next.is_some();
+                    answer.saved.extend(there.saved);
+                    for machine in there.machines.into_iter().filter(|machine| query.wants(machine)) {
+                        insert_once(&mut machines, Machine { node: Some(node), ..machine });
+                    }
+                }
+                Err(error) if node == member.node() => return Err(error),
+                Err(_) if member.has_stopped_empty(node) => {}
+                Err(_) => answer.unheard.push(node),
+            }
         }
-        answer.machines.sort_by_key(|machine| machine.id);
-        let limit = query.limit.map_or(usize::MAX, |limit| limit.get() as usize);
-        has_more |= answer.machines.len() > limit;
-        answer.machines.truncate(limit);
-        let mut templates = HashMap::new();
-        for machine in answer.machines.iter_mut().filter(|machine| !is_forwarded && machine.template.is_none()) {
-            let key = (machine.tenant.clone(), machine.origin_digest.clone());
-            let template = templates.entry(key).or_insert_with(|| self.template_of(machine));
-            machine.template.clone_from(template);
+
+        for machine in lost.into_iter().map(|entry| entry.machine).filter(|machine| query.wants(machine)) {
+            machines.entry(machine.id).or_insert(machine);
         }
-        answer.next = answer.machines.last().filter(|_| has_more).map(|machine| machine.id);
-        Ok(answer)
+        answer.machines = machines.into_values().collect();
+        answer.saved.sort_unstable();
+        answer.saved.dedup();
+        Ok((answer, has_more))
     }
 
     fn template_of(&self, machine: &Machine) -> Option<String> {
@@ -136,10 +191,61 @@ impl Machines {
             return Err(unresolved.swap_remove(0).1);
         }
         let mut answer = match self.local.member().ok().filter(|_| !is_forwarded) {
+            Some(member) if request.all => self.kill_all_everywhere(member, caller, request).await?,
             Some(member) => self.kill_everywhere(member, caller, request).await?,
             None => self.kill_here(caller, request).await?,
         };
         answer.failures.extend(unresolved.into_iter().map(|(given, error)| error.of(given)));
+        Ok(answer)
+    }
+
+    async fn kill_all_everywhere(
+        &self,
+        member: &Membership,
+        caller: &Caller,
+        request: KillRequest,
+    ) -> Result<KillAnswer, OperationError> {
+        if !request.ids.is_empty() {
+            return Err(NodeError::IdsAndAll.into());
+        }
+
+        let request = &request;
+        let kill_on = |node: NodeId| async move {
+            if node == member.node() {
+                self.kill_here(caller, request.clone()).await
+            } else {
+                Ok(member.call(node, &peers::kill(request).by(caller), KILL_TIMEOUT).await?)
+            }
+        };
+        // Kills work without a quorum too.
+        let later_state = async {
+            let read = if member.consensus.leader().is_some() { member.read().await.ok() } else { None };
+            read.unwrap_or_else(|| member.consensus.stale())
+        };
+
+        let mut answer = KillAnswer { killed: Vec::new(), failures: Vec::new() };
+        let mut local_error = None;
+        for (node, response) in sweep(member, kill_on, later_state).await {
+            match response {
+                Ok(there) => extend(&mut answer, there),
+                Err(error) if node == member.node() => local_error = Some(error),
+                Err(_) if member.has_stopped_empty(node) => {}
+                // The node's machines may still be running.
+                Err(error) => answer.failures.push(error.of(format!("machines of node {node}"))),
+            }
+        }
+
+        if let Some(error) = local_error {
+            let is_about_one_machine = matches!(error.api_code(), ErrorCode::NotReady | ErrorCode::UnknownMachine);
+            if answer.killed.is_empty() && !is_about_one_machine {
+                return Err(error);
+            }
+            answer.failures.push(error.of(format!("machines of node {}", member.node())));
+        }
+
+        // A machine that was moving may have been killed on both of its nodes.
+        let mut seen = HashSet::new();
+        answer.killed.retain(|id| seen.insert(*id));
         Ok(answer)
     }
 
@@ -149,25 +255,6 @@ impl Machines {
         caller: &Caller,
         request: KillRequest,
     ) -> Result<KillAnswer, OperationError> {
-        if request.all {
-            let call = peers::kill(&request).by(caller);
-            let mut answer = match self.kill_here(caller, request).await {
-                // A machine that is just being handed over must not save those of the other nodes.
-                Err(error) if matches!(error.api_code(), ErrorCode::NotReady | ErrorCode::UnknownMachine) => {
-                    KillAnswer { killed: Vec::new(), failures: vec![error.of(format!("machines of node {}", member.node()))] }
-                }
-                here => here?,
-            };
-            for (node, response) in member.call_others(&call, KILL_TIMEOUT).await {
-                match response {
-                    Ok(there) => extend(&mut answer, there),
-                    Err(_) if member.has_stopped_empty(node) => {}
-                    // The node's machines may still be running.
-                    Err(error) => answer.failures.push(failure_of(error, format!("machines of node {node}"))),
-                }
-            }
-            return Ok(answer);
-        }
         check_count(request.ids.len() as u64)?;
         let (ids, tenant) = (request.ids.clone(), caller.tenant().cloned());
         let is_remote = move |service: &Service, id: &String| service.machines().id_of(id, tenant.as_ref()).is_err();
@@ -220,7 +307,11 @@ impl Machines {
     async fn kill_here(&self, caller: &Caller, request: KillRequest) -> Result<KillAnswer, OperationError> {
         let tenant = caller.tenant().cloned();
         let killing = self.local.host().run_mutating(move |service| kill_selected(service, &request, tenant.as_ref()));
-        Ok(killing.await?)
+        let answer = killing.await?;
+
+        // The destination of a move may have taken a machine already. The move then kills it there too.
+        join_all(answer.killed.iter().map(|id| self.locator.wait_for_departure(*id))).await;
+        Ok(answer)
     }
 
     /// Describes a machine, with its resource usage and console output.
@@ -435,37 +526,24 @@ impl Machines {
     }
 }
 
-/// Adds the machines of the other nodes to a list, and those that were lost with their nodes. Returns whether a node has more.
-async fn list_elsewhere(member: &Membership, caller: &Caller, query: &MachinesQuery, answer: &mut MachinesAnswer) -> bool {
-    let state = member.consensus.stale();
-    let list = async |node: NodeId| {
-        // Released versions refuse parameters that they do not know.
-        let is_current = state.nodes.get(&node).is_some_and(|of| of.reads(WITH_CATALOG));
-        let asked = if is_current { query.clone() } else { MachinesQuery { state: query.state, ..MachinesQuery::default() } };
-        (node, member.call(node, &peers::machines(&asked).by(caller), LIST_TIMEOUT).await)
-    };
-    let lost = async {
-        let request = DirectoryRequest::Lost(caller.tenant().cloned());
-        if query.state == Listed::Running { Vec::new() } else { member.ask_voters(request).await }
-    };
-    let (responses, lost) = tokio::join!(futures_util::future::join_all(member.others().into_iter().map(list)), lost);
-    let mut has_more = false;
-    for (node, response) in responses {
-        let Ok(MachinesAnswer { machines, saved, next, .. }) = response else {
-            if !member.has_stopped_empty(node) {
-                answer.unheard.push(node);
-            }
-            continue;
-        };
-        has_more |= next.is_some();
-        answer.saved.extend(saved);
-        let wanted = machines.into_iter().filter(|machine| query.wants(machine));
-        answer.machines.extend(wanted.map(|machine| Machine { node: Some(node), ..machine }));
+async fn list_on_other(
+    member: &Membership,
+    node: NodeId,
+    caller: &Caller,
+    query: &MachinesQuery,
+) -> Result<MachinesAnswer, CallError> {
+    // Released versions refuse parameters that they do not know.
+    let is_current = member.consensus.stale().nodes.get(&node).is_some_and(|of| of.reads(WITH_CATALOG));
+    let asked = if is_current { query.clone() } else { MachinesQuery { state: query.state, ..MachinesQuery::default() } };
+    member.call(node, &peers::machines(&asked).by(caller), LIST_TIMEOUT).await
+}
+
+/// Adds a machine to a list. Both nodes of a move may report it: the later report counts, unless only the earlier one is live.
+fn insert_once(machines: &mut BTreeMap<MachineId, Machine>, machine: Machine) {
+    let is_listed_as_live = machines.get(&machine.id).is_some_and(|listed| listed.ended.is_none());
+    if machine.ended.is_none() || !is_listed_as_live {
+        machines.insert(machine.id, machine);
     }
-    let listed: HashSet<MachineId> = answer.machines.iter().map(|machine| machine.id).collect();
-    let is_wanted = |machine: &Machine| query.wants(machine) && !listed.contains(&machine.id);
-    answer.machines.extend(lost.into_iter().map(|entry| entry.machine).filter(is_wanted));
-    has_more
 }
 
 /// Kills the machines of this node that a request selects. Fails with the first error if none was killed.

@@ -26,6 +26,7 @@ pub mod requests;
 pub mod rollbacks;
 pub mod saves;
 pub mod shutdown;
+mod sweep;
 
 use std::time::Duration;
 

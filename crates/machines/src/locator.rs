@@ -34,6 +34,7 @@ use uuid::Uuid;
 
 use crate::error::HistoryError;
 use crate::names::Names;
+use crate::sweep::sweep;
 
 /// Timeout for a node to describe or list its machines.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -257,21 +258,22 @@ impl Locator {
     /// Fails without a quorum, or if a node that is not lost does not respond.
     pub async fn find_all(&self, tenant: Option<&Tenant>) -> Result<Vec<Found>, OperationError> {
         let member = self.local.member()?;
-        let nodes = member.others().into_iter();
-        let ask = |node| async move {
-            (node, self.request_other(node, MachineRequest::List(tenant.cloned()), DESCRIBE_TIMEOUT).await)
+        let list_on = |node: NodeId| async move {
+            if node == member.node() {
+                return self.find_here(tenant);
+            }
+            let records = self.request_other(node, MachineRequest::List(tenant.cloned()), DESCRIBE_TIMEOUT).await?;
+            Ok(records.into_iter().map(|record| Found { record, node: Some(node) }).collect())
         };
-        // A machine that this node pauses or moves during the requests is still in this list.
-        let here = self.find_here(tenant)?;
-        let (answers, state) = tokio::join!(futures_util::future::join_all(nodes.map(ask)), member.read());
+        let (responses, state) = tokio::join!(sweep(member, list_on, async { member.consensus.stale() }), member.read());
+
         let mut all = HashMap::new();
         for (id, paused) in state?.paused.iter().filter(|(_, of)| tenant.is_none_or(|tenant| of.image.tenant == *tenant)) {
             all.insert(*id, Found { record: record_of(paused)?, node: None });
         }
-        for (node, records) in answers {
-            all.extend(records?.into_iter().map(|record| (record.id, Found { record, node: Some(node) })));
+        for (_, running) in responses {
+            all.extend(running?.into_iter().map(|found| (found.record.id, found)));
         }
-        all.extend(here.into_iter().map(|found| (found.record.id, found)));
         Ok(all.into_values().collect())
     }
 
@@ -372,6 +374,14 @@ impl Locator {
             }
         };
         tokio::time::timeout(MOVE_WAIT_TIMEOUT, waiting).await.is_ok()
+    }
+
+    /// Waits a while for a move of this machine to another node, if one is in progress.
+    pub(crate) async fn wait_for_departure(&self, id: MachineId) {
+        let Some(handover) = self.last_handover(&id.to_string()) else { return };
+        if handover.from == self.local.id() && handover.stage != HandoverStage::Settled {
+            drop(tokio::time::timeout(MOVE_WAIT_TIMEOUT, self.local.lock_machine(id)).await);
+        }
     }
 
     async fn search_machine(&self, caller: &Caller, given: &str, is_kill: bool) -> Result<Option<NodeId>, OperationError> {

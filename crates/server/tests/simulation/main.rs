@@ -186,6 +186,11 @@ mod scripted {
     }
 
     #[test]
+    fn a_moving_machine_escapes_no_list_and_no_kill() {
+        assert_passes(Script::Sweeps);
+    }
+
+    #[test]
     fn a_name_has_one_machine() {
         assert_passes(Script::Names);
     }

@@ -80,6 +80,11 @@ impl Links {
         let is_doomed = *self.world.is_lossy.lock() && self.world.below(BREAK_ODDS) == 0;
         let mut buffer = vec![0; BUFFER_LEN];
         while let Ok(len @ 1..) = from.read(&mut buffer).await {
+            let delay = self.world.hosts.lock()[self.host].request_delay;
+            if !delay.is_zero() {
+                sleep(delay).await;
+            }
+
             if is_doomed || !self.until_reachable(host).await || to.write_all(&buffer[..len]).await.is_err() {
                 return;
             }

@@ -47,6 +47,8 @@ pub(crate) struct Host {
     pub(crate) side: bool,
     /// Whether Raft's messages to this host arrive. Responses to its own messages always do.
     pub(crate) receives_log: bool,
+    /// Time by which its API requests to other hosts, and their responses, are late.
+    pub(crate) request_delay: Duration,
     /// The files that it had when it lost its log. If they were removed before it came back, it cannot know that.
     pub(crate) before_repair: BTreeSet<File>,
     /// Whether it is gone for good, with its disk.
@@ -162,6 +164,7 @@ impl World {
                 last_store: Weak::new(),
                 side: false,
                 receives_log: true,
+                request_delay: Duration::ZERO,
                 before_repair: BTreeSet::new(),
                 is_destroyed: false,
                 messages: Messages::default(),
