@@ -62,6 +62,7 @@ fn forks_prefer_the_node_with_the_image() {
     });
     // A drained node holds no images, and the template is still available on the new holder.
     cluster.node(1).json(&["node", "drain", "node-0"]);
+    eventually("the node is drained", || cluster.node(1).cli(&["node", "ls"]).out.contains("up, drained"));
     eventually("the drained node has no images", || cluster.row(1, 0)["images"] == 0);
     assert_eq!(cluster.node(0).json(&["fork", "warm", "--verify"])["children"].as_array().unwrap().len(), 1);
     cluster.node(2).json(&["kill", "--all"]);

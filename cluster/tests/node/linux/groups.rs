@@ -165,10 +165,16 @@ fn real_stream_survives_branches_only_with_the_common_pause() {
     world.restart("");
     let group = Pair::start(&world, 0, "");
     group.app.run("stream = Stream('db')");
-    assert_eq!(group.app.value("stream.state()"), "flowing");
-    let copy = group.branch("");
-    group.kill();
-    assert_ne!(copy.app.value("stream.state(2)"), "flowing");
+
+    // A copy is intact if no block happened to pass between its two captures, so one branch proves nothing.
+    let breaks_a_copy = |round: u32| {
+        assert_eq!(group.app.value("stream.state()"), "flowing", "the parent of branch {round}");
+        let copy = group.branch("");
+        let state = copy.app.value("stream.state(2)");
+        copy.kill();
+        state != "flowing"
+    };
+    assert!((0..20).any(breaks_a_copy), "the stream has survived all branches without the common pause");
 }
 
 /// Both have the connection `outside`, and may not reach [`NAMED`].
