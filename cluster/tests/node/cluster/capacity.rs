@@ -8,6 +8,9 @@ use crate::support::{eventually, ids};
 const EACH: &str = "16MiB";
 const FORK: [&str; 7] = ["fork", "--guest", "probe", "--memory", "16MiB", "--limit", EACH];
 
+/// Lengthens the timeout after which a node takes a slow leader for a lost quorum, and forks without a lease.
+const PATIENT: &str = "--suspect-after=15s";
+
 /// Restarts both voters with room for sixteen machines of size `EACH`.
 fn small(mut cluster: Cluster) -> Cluster {
     for host in 0..2 {
@@ -54,7 +57,7 @@ fn unplaced_forks_do_not_exceed_node_capacity() {
 fn node_admits_only_as_many_vcpus_as_its_overcommit_ratio_allows() {
     let mut cluster = Cluster::with_fakes("overcommit", 1, 1);
     cluster.crash(0);
-    cluster.start_with(0, &["--vcpu-overcommit", "2"]);
+    cluster.start_with(0, &["--vcpu-overcommit", "2", PATIENT]);
     eventually("the node has registered again", || cluster.node(0).log().contains("incarnation=2"));
     let room = cluster.row(0, 0)["capacity"]["cpu_millis"].as_u64().unwrap() / 500;
     let fork = |count: u64| cluster.node(0).cli(&[&FORK[..], &["-n", &count.to_string(), "--output", "json"]].concat());
@@ -66,7 +69,7 @@ fn node_admits_only_as_many_vcpus_as_its_overcommit_ratio_allows() {
 #[test]
 fn real_branch_from_another_node_counts_all_its_vcpus() {
     let mut cluster = Cluster::unstarted("vcpus-remote", 2);
-    cluster.node_args.push("--vcpu-overcommit=2".to_owned());
+    cluster.node_args.extend(["--vcpu-overcommit=2", PATIENT].map(str::to_owned));
     let cluster = cluster.joined(1);
     let (node, cpus) = (cluster.node(0), cluster.row(0, 1)["capacity"]["cpu_millis"].as_u64().unwrap() / 1000);
     let parent = crate::support::ids(&node.json(&[&FORK[..], &["--vcpus", "2"]].concat())["children"]).remove(0);
@@ -213,7 +216,7 @@ fn request_limits_apply_before_splitting_across_nodes() {
 #[test]
 fn measured_memory_is_reported_and_controls_admission() {
     let mut cluster = Cluster::unstarted("measured", 1);
-    cluster.node_args = ["--fake-engine", "machine_mib=60", "--machine-memory", "256MiB"].map(str::to_owned).to_vec();
+    cluster.node_args = ["--fake-engine", "machine_mib=60", "--machine-memory", "256MiB", PATIENT].map(str::to_owned).to_vec();
     let cluster = cluster.joined(1);
     cluster.template(0, "warm");
     let node = cluster.node(0);

@@ -54,7 +54,9 @@ fn template_survives_the_loss_of_its_node_and_is_copied_again() {
 
 #[test]
 fn damaged_pack_is_repaired_from_the_other_copy() {
-    let mut cluster = with_two_copies("repaired", 2, 1);
+    let mut cluster = Cluster::unstarted("repaired", 2);
+    cluster.node_args.push("--template-copies=2".to_owned());
+    let mut cluster = cluster.joined(1);
     // Node 0 has the template only on disk, so it cannot serve it from memory once its copy is damaged.
     cluster.template(1, "warm");
     eventually("both nodes hold the template", || holders(&cluster, 0) == [0, 1] && holders(&cluster, 1) == [0, 1]);

@@ -254,6 +254,7 @@ fn corrupt_template_is_reported_and_replaced(name: &str, is_in_extent: bool) {
         cluster.node(0).json(&["template", "ls"])["elsewhere"][0]["damage"].is_string()
     });
     assert!(cluster.node(1).cli(&["template", "ls"]).out.contains("damaged"));
+    eventually("no node offers the template", || (0..2).all(|at| cluster.row(at, 1)["images"] == 0));
     for host in 0..2 {
         for command in [&["fork", "warm"][..], &["run", "warm", "-n", "1", "--", "true"], &["template", "export", "warm", "-"]]
         {

@@ -106,7 +106,7 @@ fn silent_node_blocks_new_names_until_it_is_lost() {
     let mut cluster = Cluster::with_fakes("silent-name", 2, 1);
     let (here, there) = (named(cluster.node(0), "here"), named(cluster.node(1), "there"));
     // The directory has the machine by then.
-    std::thread::sleep(std::time::Duration::from_secs(1));
+    std::thread::sleep(std::time::Duration::from_secs(3));
     cluster.signal(1, Signal::STOP);
     assert_eq!(id_of(cluster.node(0), "here"), here);
     let refused = fork(cluster.node(0), &["--name", "there"]);

@@ -177,6 +177,7 @@ impl Stage {
         cluster.init(0);
         cluster.add_node(1, false);
         cluster.wait_for_nodes(2, 1);
+        cluster.wait_for_log(1);
         let (node, files) = (cluster.node(0), tempfile::tempdir().unwrap());
         provide(node, TEMPLATE);
         let file = files.path().join("file");

@@ -112,6 +112,7 @@ impl World {
             self.cluster.add_node(host, false);
         }
         self.cluster.wait_for_nodes(self.uplinks.len(), 1);
+        (1..self.uplinks.len()).for_each(|host| self.cluster.wait_for_log(host));
     }
 
     /// Kills the only node, and starts it with other flags.

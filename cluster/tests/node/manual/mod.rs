@@ -85,10 +85,10 @@ fn wrong_and_hanging_examples_are_reported_and_killed() {
         return println!("SKIPPED: sessions take root, and namespaces");
     }
     let page = Page::parse("```console\n$ echo a\na\n$ echo b\nc\n$ sleep 98765 & sleep 98765\n$ echo d\n```\n");
-    let complaints = run_page(&page, Duration::from_secs(1));
+    let complaints = run_page(&page, Duration::from_secs(5));
     let [wrong, hangs] = &complaints[..] else { panic!("{complaints:?}") };
     assert!(wrong.contains(":4: $ echo b\n") && wrong.contains("  c\nprinted:\n  b\n"), "{wrong}");
-    assert!(hangs.contains(":6: $ sleep") && hangs.contains("1s"), "{hangs}");
+    assert!(hangs.contains(":6: $ sleep") && hangs.contains("5s"), "{hangs}");
     eventually("no command is left running", || {
         let processes = fs::read_dir("/proc").unwrap().flatten();
         let mut lines = processes.filter_map(|process| fs::read(process.path().join("cmdline")).ok());

@@ -71,6 +71,7 @@ fn real_containers_and_images_survive_a_restart_and_a_restore() {
     stage.cluster.signal(0, Signal::TERM);
     stage.cluster.wait(0);
     stage.cluster.start(0);
+    eventually("the node registers", || stage.cluster.node(0).log().contains("registered incarnation"));
     stage.cluster.wait_for_nodes(1, 1);
     assert_eq!(stage.sh(0, "docker start -a counter; docker start web; docker rm -f web"), "one 2 2\nweb\nweb\n");
 

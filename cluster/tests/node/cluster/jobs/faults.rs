@@ -17,13 +17,13 @@ fn tasks_with_unreplicated_output_rerun_after_their_node_dies() {
     for other in [1, 2] {
         cluster.node(0).json(&["node", "cordon", &format!("node-{other}")]);
     }
-    let id = submit_ok(cluster.node(0), &job(16, &["sleep", "1500"]));
+    let id = submit_ok(cluster.node(0), &job(16, &["sleep", "4000"]));
     eventually("all tasks run", || show(cluster.node(0), &id).is_some_and(|job| job["nodes"][0]["here"]["running"] == 16));
     for other in [1, 2] {
         cluster.signal(other, Signal::STOP);
     }
     // After this sleep the tasks have finished, and their output is on one disk only.
-    std::thread::sleep(Duration::from_secs(3));
+    std::thread::sleep(Duration::from_secs(6));
     cluster.crash(0);
     for other in [1, 2] {
         cluster.signal(other, Signal::CONT);
@@ -183,7 +183,8 @@ fn drain_copies_the_outputs_of_a_job_that_is_still_running() {
         node.json(&["node", "drain", other]);
     }
     eventually("both nodes are drained", || {
-        [1, 2].iter().all(|other| cluster.row(0, *other)["drain_waits_for"].as_array().is_none_or(Vec::is_empty))
+        let rows = [1, 2].map(|other| cluster.row(0, other));
+        rows.iter().all(|row| row["taken"]["machines"] == 0 && row["drain_waits_for"].as_array().is_none_or(Vec::is_empty))
     });
     for other in ["node-1", "node-2"] {
         let revoked = node.cli(&["node", "revoke", other]);
