@@ -23,12 +23,12 @@ use parking_lot::Mutex;
 use tenants::secrets::SecretStore;
 use types::{ImageId, MachineId, NodeId, Tenant};
 
+use crate::broadcast::{MovesFrom, broadcast};
 use crate::checkpoints::Checkpoints;
 use crate::error::HistoryError;
 use crate::locator::{Location, Locator};
 use crate::names::template_name;
 use crate::pause::Pauses;
-use crate::sweep::sweep;
 
 /// Timeout for other nodes to list their machines.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -138,8 +138,7 @@ impl Machines {
             let request = DirectoryRequest::Lost(caller.tenant().cloned());
             if query.state == Listed::Running { Vec::new() } else { member.ask_voters(request).await }
         };
-        // A list does not wait for a quorum.
-        let (responses, lost) = tokio::join!(sweep(member, list_on, async { member.consensus.stale() }), lost);
+        let (responses, lost) = tokio::join!(broadcast(member, MovesFrom::Replica, list_on), lost);
 
         let mut answer = MachinesAnswer { machines: Vec::new(), unheard: Vec::new(), saved: Vec::new(), next: None };
         let mut machines: BTreeMap<MachineId, Machine> = BTreeMap::new();
@@ -217,15 +216,10 @@ impl Machines {
                 Ok(member.call(node, &peers::kill(request).by(caller), KILL_TIMEOUT).await?)
             }
         };
-        // Kills work without a quorum too.
-        let later_state = async {
-            let read = if member.consensus.leader().is_some() { member.read().await.ok() } else { None };
-            read.unwrap_or_else(|| member.consensus.stale())
-        };
 
         let mut answer = KillAnswer { killed: Vec::new(), failures: Vec::new() };
         let mut local_error = None;
-        for (node, response) in sweep(member, kill_on, later_state).await {
+        for (node, response) in broadcast(member, MovesFrom::Leader, kill_on).await {
             match response {
                 Ok(there) => extend(&mut answer, there),
                 Err(error) if node == member.node() => local_error = Some(error),
@@ -538,7 +532,7 @@ async fn list_on_other(
     member.call(node, &peers::machines(&asked).by(caller), LIST_TIMEOUT).await
 }
 
-/// Adds a machine to a list. Both nodes of a move may report it: the later report counts, unless only the earlier one is live.
+/// Adds a machine to a list. Both nodes of a move may report it, and a report that it has ended never hides a live one.
 fn insert_once(machines: &mut BTreeMap<MachineId, Machine>, machine: Machine) {
     let is_listed_as_live = machines.get(&machine.id).is_some_and(|listed| listed.ended.is_none());
     if machine.ended.is_none() || !is_listed_as_live {

@@ -5,6 +5,7 @@
 mod arrivals;
 pub mod attachments;
 mod batch;
+mod broadcast;
 pub mod checkpoints;
 pub mod claims;
 mod error;
@@ -26,7 +27,6 @@ pub mod requests;
 pub mod rollbacks;
 pub mod saves;
 pub mod shutdown;
-mod sweep;
 
 use std::time::Duration;
 

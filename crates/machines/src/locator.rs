@@ -32,9 +32,9 @@ use tokio::time::Instant;
 use types::{MachineId, NodeId, Tenant};
 use uuid::Uuid;
 
+use crate::broadcast::{MovesFrom, broadcast};
 use crate::error::HistoryError;
 use crate::names::Names;
-use crate::sweep::sweep;
 
 /// Timeout for a node to describe or list its machines.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -265,7 +265,8 @@ impl Locator {
             let records = self.request_other(node, MachineRequest::List(tenant.cloned()), DESCRIBE_TIMEOUT).await?;
             Ok(records.into_iter().map(|record| Found { record, node: Some(node) }).collect())
         };
-        let (responses, state) = tokio::join!(sweep(member, list_on, async { member.consensus.stale() }), member.read());
+        // This node's list is taken before the read, so a machine that it pauses meanwhile is in one of the two.
+        let (responses, state) = tokio::join!(biased; broadcast(member, MovesFrom::Leader, list_on), member.read());
 
         let mut all = HashMap::new();
         for (id, paused) in state?.paused.iter().filter(|(_, of)| tenant.is_none_or(|tenant| of.image.tenant == *tenant)) {

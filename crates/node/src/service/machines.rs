@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use api::wire::Egress;
+use api::wire::{Egress, Lifecycle};
 use control::state::Resources;
 use parking_lot::Mutex;
 use types::{MachineId, NodeId, Reason, Tenant};
@@ -136,6 +136,8 @@ impl Machines {
             match self.registry.claim_on_request(machine.forked.id) {
                 Ok(id) => claimed.push(id),
                 Err(NodeError::Ended { .. }) => {}
+                // The other node of the move has the machine, and gets the request too.
+                Err(NodeError::Transition(refused)) if refused.state == Lifecycle::Moving => {}
                 Err(error) => failures.push((machine.forked.id, error)),
             }
         }

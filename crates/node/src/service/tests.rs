@@ -387,16 +387,19 @@ fn failed_arrival_tells_a_clients_kill_from_the_nodes_own() {
 }
 
 #[test]
-fn kill_of_all_reports_a_machine_that_is_being_handed_over() {
-    let (service, _data) = service("");
-    let children = fork(&service, probe(), 2).unwrap().children;
-    let guard = service.machines().guard(children[0].id).now_or_never().unwrap();
-    let _transition = service.begin(&guard, Step::Replace).unwrap();
-    service.machines().registry.claim(guard.id()).unwrap();
+fn kill_of_all_reports_a_machine_that_is_being_handed_over_unless_another_node_has_it() {
+    for (step, reported) in [(Step::Replace, 1), (Step::Pause, 1), (Step::Move, 0)] {
+        let (service, _data) = service("");
+        let children = fork(&service, probe(), 2).unwrap().children;
+        let guard = service.machines().guard(children[0].id).now_or_never().unwrap();
+        let _transition = service.begin(&guard, step).unwrap();
+        service.machines().registry.claim(guard.id()).unwrap();
 
-    let (killed, failures) = service.machines().kill_running(None);
-    assert_eq!(killed, [children[1].id]);
-    assert!(matches!(failures.as_slice(), [(_, NodeError::Transition(_))]), "{failures:?}");
+        let (killed, failures) = service.machines().kill_running(None);
+        assert_eq!(killed, [children[1].id]);
+        assert_eq!(failures.len(), reported, "{step:?}: {failures:?}");
+        assert!(failures.iter().all(|(_, error)| matches!(error, NodeError::Transition(_))), "{failures:?}");
+    }
 }
 
 #[test]

@@ -187,7 +187,7 @@ mod scripted {
 
     #[test]
     fn a_moving_machine_escapes_no_list_and_no_kill() {
-        assert_passes(Script::Sweeps);
+        assert_passes(Script::Broadcasts);
     }
 
     #[test]

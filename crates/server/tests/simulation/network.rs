@@ -80,7 +80,7 @@ impl Links {
         let is_doomed = *self.world.is_lossy.lock() && self.world.below(BREAK_ODDS) == 0;
         let mut buffer = vec![0; BUFFER_LEN];
         while let Ok(len @ 1..) = from.read(&mut buffer).await {
-            let delay = self.world.hosts.lock()[self.host].request_delay;
+            let delay = self.world.hosts.lock()[host].request_delay;
             if !delay.is_zero() {
                 sleep(delay).await;
             }

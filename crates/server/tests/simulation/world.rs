@@ -47,7 +47,7 @@ pub(crate) struct Host {
     pub(crate) side: bool,
     /// Whether Raft's messages to this host arrive. Responses to its own messages always do.
     pub(crate) receives_log: bool,
-    /// Time by which its API requests to other hosts, and their responses, are late.
+    /// Time by which API requests to this host, and its responses, are late.
     pub(crate) request_delay: Duration,
     /// The files that it had when it lost its log. If they were removed before it came back, it cannot know that.
     pub(crate) before_repair: BTreeSet<File>,

@@ -3,6 +3,7 @@
 //! The network loses nothing unless a script says so, so every refusal is definite and must have changed nothing.
 
 mod backups;
+mod broadcasts;
 pub(crate) mod capacity;
 mod groups;
 mod keys;
@@ -11,7 +12,6 @@ mod recovery;
 mod replicas;
 mod rounds;
 mod stops;
-mod sweeps;
 mod volumes;
 
 use std::sync::Arc;
@@ -51,7 +51,7 @@ pub(crate) enum Script {
     Keys,
     Rounds,
     Replicas,
-    Sweeps,
+    Broadcasts,
     Volumes,
     Groups,
     GroupFaults,
@@ -87,7 +87,7 @@ pub(crate) async fn run(world: Arc<World>, script: Script) -> Outcome {
             Script::Backup => world.process(0).run(backups::back_up_and_restore).await,
             Script::Stops => stops::lose_the_quorum(&world, host).await,
             Script::Replicas => replicas::catch_up_before_refusing(&world).await,
-            Script::Sweeps => sweeps::overlap_moves(&world, host).await,
+            Script::Broadcasts => broadcasts::overlap_moves(&world, host).await,
             Script::Groups => groups::stay_together(&world, host).await,
             Script::GroupFaults => groups::survive_faults(&world).await,
             Script::Recovery => recovery::lose_the_majority(&world).await,

@@ -7,7 +7,7 @@ use api::wire::{KillAnswer, MachinesAnswer};
 use control::state::HandoverStage;
 use futures_util::future::join;
 use serde_json::{Value, json};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 use types::MachineId;
 
 use super::{fork, host_of, other_host};
@@ -17,6 +17,8 @@ use crate::world::World;
 
 /// Long enough for a move, and shorter than the timeout of a list.
 const REQUEST_DELAY: Duration = Duration::from_secs(2);
+/// Time within which a node has sent the requests of one round.
+const SENDING_TIME: Duration = Duration::from_millis(400);
 
 #[derive(Clone, Copy, Debug)]
 enum Request {
@@ -56,11 +58,14 @@ impl Moment {
 
 pub(super) async fn overlap_moves(world: &Arc<World>, source: usize) -> Outcome {
     let destination = other_host(world, source);
+    let third = (0..world.host_count()).find(|host| ![source, destination].contains(host)).ok_or("there is no third host")?;
     let mut violations = Vec::new();
 
     for request in [Request::List, Request::FindAll, Request::KillAll] {
-        let outcome = move_past(world, request, source, destination).await;
-        violations.extend(outcome.err().map(|error| format!("{request:?} before a move: {error}")));
+        for route in [&[source, destination][..], &[source, third, destination]] {
+            let outcome = move_past(world, request, route).await;
+            violations.extend(outcome.err().map(|error| format!("{request:?} during moves along {route:?}: {error}")));
+        }
     }
 
     for request in [Request::List, Request::FindAll, Request::KillAll, Request::Kill] {
@@ -73,17 +78,26 @@ pub(super) async fn overlap_moves(world: &Arc<World>, source: usize) -> Outcome 
     if violations.is_empty() { Ok(()) } else { Err(violations.join("\n")) }
 }
 
-/// The destination handles the request at once, and the source only after the machine has left.
-async fn move_past(world: &Arc<World>, request: Request, source: usize, destination: usize) -> Outcome {
-    let id = start(world, source).await?;
+/// Moves a machine along a route of hosts. The last one sends the request, which reaches each other one after the machine has left.
+async fn move_past(world: &Arc<World>, request: Request, route: &[usize]) -> Outcome {
+    let id = start(world, route[0]).await?;
 
-    world.hosts.lock()[destination].request_delay = REQUEST_DELAY;
+    world.hosts.lock()[route[0]].request_delay = REQUEST_DELAY;
     let moving = async {
-        sleep(Duration::from_millis(100)).await;
-        world.hosts.lock()[destination].request_delay = Duration::ZERO;
-        move_to(world, id, source, destination).await
+        let mut sent_at = Instant::now();
+        for step in route.windows(2) {
+            sleep_until(sent_at + SENDING_TIME).await;
+            world.hosts.lock()[step[0]].request_delay = Duration::ZERO;
+            move_to(world, id, step[0], step[1]).await?;
+
+            world.hosts.lock()[step[1]].request_delay = REQUEST_DELAY;
+            sent_at += REQUEST_DELAY;
+        }
+        Ok::<_, String>(())
     };
-    let (sent, moved) = join(send(world, destination, request, id), moving).await;
+    let sender = route[route.len() - 1];
+    let (sent, moved) = join(send(world, sender, request, id), moving).await;
+    world.hosts.lock()[sender].request_delay = Duration::ZERO;
     moved?;
 
     finish(world, request, id).await.and(sent)
@@ -124,7 +138,7 @@ async fn move_to(world: &World, id: MachineId, source: usize, destination: usize
     world.process(source).run(move |process| async move { process.operate(id, "move", request).await }).await
 }
 
-/// Sends a request, whose response must have exactly this machine.
+/// Sends a request, and checks that the response has only this machine.
 async fn send(world: &World, host: usize, request: Request, id: MachineId) -> Outcome {
     let sending = move |process: Arc<Process>| async move {
         match request {
