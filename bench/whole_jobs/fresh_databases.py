@@ -61,7 +61,7 @@ def prepare(options: Options) -> Iterator[Job]:
         with timed(preparation_s, "the template (from the image's files)"), exported(options) as archive:
             sizes = [f"--ram={shop_tests.RAM_MIB}MiB", f"--disk={DISK_MIB}MiB"]
             source = ["--rootfs", str(node.cluster.program.provide(archive)), "--main", shop_tests.MAIN]
-            node.cluster.program.run("--socket", node.cluster.socket, "template", "build", shop_tests.TEMPLATE, *source, *sizes)
+            node.call("template", "build", shop_tests.TEMPLATE, *source, *sizes)
         node.cluster.wait_until_idle()
 
         def on_new_connections() -> list[str]:
@@ -75,6 +75,9 @@ def prepare(options: Options) -> Iterator[Job]:
             job = client.submit(shop_tests.TEMPLATE, tests, command=f'exec {PSQL} --file="$FARFORK_INPUT_FILE" shop')
             return [result.stdout for result in job.results()]
 
+        def close_template() -> None:
+            node.close_template(shop_tests.TEMPLATE)
+
         def in_container(test: str) -> str:
             return docker.call(*docker.RUN, "--user=postgres", IMAGE, "sh", "-c", f"{START}; exec {PSQL} shop", stdin=test)
 
@@ -86,6 +89,7 @@ def prepare(options: Options) -> Iterator[Job]:
             node.method("a fork of the server, and a new connection, for each", on_new_connections),
             node.method("a fork of the server and its open connection for each", on_open_connections, "other"),
             node.method("a fork of the server, and a new `psql`, for each", with_new_clients, "other"),
+            node.method("a new connection for each, from a closed template", on_new_connections, "other", close_template),
             Method("Docker: a container for each", "docker", lambda: docker.for_each(options, in_container, tests)),
             Method("one server: `CREATE DATABASE ... TEMPLATE` for each", "other", in_copies),
         ]

@@ -1,6 +1,7 @@
 """Times the methods of a job in turn, checks their answers, and prints the results."""
 
 import contextlib
+import json
 import math
 import statistics
 import time
@@ -29,6 +30,8 @@ class Method:
     """Does the whole job, and returns its answer."""
     idle_bytes: int | None = None
     """The host's used memory without this method's servers. By default they are not counted."""
+    before: Callable[[], object] | None = None
+    """Is called before each run, and is not timed."""
 
 
 @dataclass(frozen=True)
@@ -61,8 +64,19 @@ class Node:
     idle_bytes: int
     """The host's used memory before the node has started."""
 
-    def method(self, name: str, run: Callable[[], object], role: Role = "farfork") -> Method:
-        return Method(f"farfork: {name}", role, run, self.idle_bytes)
+    def method(
+        self, name: str, run: Callable[[], object], role: Role = "farfork", before: Callable[[], object] | None = None
+    ) -> Method:
+        return Method(f"farfork: {name}", role, run, self.idle_bytes, before)
+
+    def call(self, *arguments: str) -> bytes:
+        return self.cluster.program.run("--socket", self.cluster.socket, *arguments)
+
+    def close_template(self, name: str) -> None:
+        """Frees a template's memory and translated code, as the node does when it has been unused for a while."""
+        images = json.loads(self.call("--output=json", "image", "ls"))["images"]
+        [image] = [image["id"] for image in images if image["name"] == name]
+        self.call("image", "rm", image)
 
 
 @contextlib.contextmanager
@@ -86,6 +100,8 @@ def measure(job: Job, count: int) -> Result:
     methods = {method.name: Samples(method.role) for method in job.methods}
     for _ in range(count):
         for method in job.methods:
+            if method.before:
+                method.before()
             time.sleep(REST_S)
             idle_bytes = method.idle_bytes or host.used_bytes()
             with host.watch_memory() as readings:

@@ -10,7 +10,7 @@ use crate::host;
 use crate::report::{Report, announce};
 use crate::{first_output, linux};
 
-/// Flags of the node in row D9. The idle timeout is the default.
+/// Flags of the node in row D9. The idle timeout is the default for an image with one child.
 const LIMITED: [&str; 4] = ["--machine-memory", "4GiB", "--image-idle-timeout", "60s"];
 
 /// Measures row D3: the first fork after a node's start, until the first output.

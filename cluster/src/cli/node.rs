@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ::node::cpu::{SoftwareModel, TranslatorMode};
 use ::node::guest_network::{GuestRange, GuestRangeError, GuestSettings, HostService, HttpProxy, Ipv4Net, PolicySettings};
-use ::node::{NetworkSettings, NodeAddress, StorageSettings};
+use ::node::{IdleTimeouts, NetworkSettings, NodeAddress, StorageSettings};
 use clap::{ArgGroup, Args, ValueEnum};
 use control::Timing;
 use hyper::http::uri::Authority;
@@ -197,9 +197,9 @@ struct StorageArguments {
     /// Maximum host disk space for the data that one machine writes to its disk. Further writes fail in the guest [default: no limit]
     #[arg(long, env = "FARFORK_MACHINE_DISK", value_name = "SIZE", value_parser = size::parse, help_heading = "Storage")]
     machine_disk: Option<u64>,
-    /// Free the memory of a stored image after it has been unused for this long. Its next fork reads it from the store again
-    #[arg(long, env = "FARFORK_IMAGE_IDLE_TIMEOUT", value_name = "TIME", default_value = "60s", value_parser = size::long_duration, help_heading = "Storage")]
-    image_idle_timeout: Duration,
+    /// Free the memory of a stored image after it has been unused for this long. Its next fork reads it from the store again [default: 60s, or 10m for an image that has had several children]
+    #[arg(long, env = "FARFORK_IMAGE_IDLE_TIMEOUT", value_name = "TIME", value_parser = size::long_duration, help_heading = "Storage")]
+    image_idle_timeout: Option<Duration>,
     /// Verify and repair the whole store in the background, at 16 MiB/s, this long after the last scrub
     #[arg(long, env = "FARFORK_SCRUB_INTERVAL", value_name = "TIME", default_value = "7d", value_parser = size::long_duration, help_heading = "Storage")]
     scrub_interval: Duration,
@@ -338,7 +338,7 @@ impl Arguments {
             storage: StorageSettings {
                 store_limit_bytes: storage.store_limit,
                 machine_disk_bytes: storage.machine_disk,
-                image_idle_timeout: storage.image_idle_timeout,
+                image_idle_timeouts: storage.image_idle_timeout.map_or(IdleTimeouts::DEFAULT, IdleTimeouts::all),
                 scrub_interval: Some(storage.scrub_interval),
             },
             store_bucket: storage.store_bucket.clone(),

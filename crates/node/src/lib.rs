@@ -60,7 +60,7 @@ pub use paging::{offer, pager};
 pub use registry::MachineGuard;
 pub use service::Service;
 pub use settings::MachineSettings;
-pub use storage::StorageSettings;
+pub use storage::{IdleTimeouts, StorageSettings};
 pub use store::{Notes, Store};
 pub use trust::{TrustError, TrustStore};
 pub use vm::Class;

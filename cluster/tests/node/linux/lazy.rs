@@ -1,5 +1,7 @@
 //! Templates stay in the store until they are forked, share what is equal, and are verified when they are read.
 
+use std::time::Duration;
+
 use types::{Digest, EXTENT_LEN};
 
 use super::disks::{only_child, open_bytes, read, write};
@@ -33,6 +35,30 @@ fn real_templates_take_memory_only_while_they_are_used() {
         node.json(&["kill", "--all"]);
         eventually("the idle template is closed", || image_bytes(&node) < UNUSED_BYTES_MAX);
     }
+}
+
+#[test]
+fn real_hot_template_stays_in_memory_longer() {
+    let node = node(&[]);
+    provide(&node, BASE);
+    let node = Node::start_in(node.crash(), &[&cpu()]);
+    let is_open = |name: &str| {
+        let listed = node.json(&["image", "ls"]);
+        listed["images"].as_array().unwrap().iter().any(|image| image["name"] == name && image["own_bytes"] != 0)
+    };
+
+    let hot = &fork(&node, BASE, 2)[0];
+    node.json(&["snapshot", hot, "once"]);
+    let child = only_child(&node.json(&["fork", "once"]));
+    assert_eq!(sh(&node, &child, "echo here"), "here");
+    node.json(&["kill", "--all"]);
+    assert!(is_open("once"));
+
+    std::thread::sleep(Duration::from_mins(1));
+    eventually("the image with one child is closed", || !is_open("once"));
+    // With the same timeout, the template would follow within a few checks.
+    std::thread::sleep(Duration::from_secs(5));
+    assert!(is_open(BASE.name));
 }
 
 #[test]

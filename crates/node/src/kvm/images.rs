@@ -20,9 +20,8 @@ use super::{EPOCH, KvmEngine, remote};
 use crate::engine::{EngineError, ErrorKind, Guest, ImageFacts, Images, OpenSpec, Residency, Unshared};
 use crate::guest::template::{BuildSpec, Stage};
 use crate::pager::Usage;
+use crate::storage::IdleTimeouts;
 
-/// Number of children from which a stored image is made fully resident. An image with one child reads only what that needs.
-pub(super) const HOT_CHILDREN: u64 = 2;
 /// Time for which an unused image stays open when memory is short but not exhausted, so that a job's image is not closed
 /// between two of its tasks.
 const SHORT_IDLE: Duration = Duration::from_secs(2);
@@ -88,7 +87,7 @@ impl KvmEngine {
 
     /// Starts reading all RAM of a stored image that has had several children. Once that is done, forks need no pager.
     pub(super) fn fill_if_hot(&self, known: &KnownImage, image: &Image) {
-        if let Some(host_image) = image.unsettled().filter(|of| of.stored().is_some() && known.children >= HOT_CHILDREN) {
+        if let Some(host_image) = image.unsettled().filter(|of| of.stored().is_some() && known.is_hot()) {
             self.pager.handle().fill((known.tenant.clone(), host_image.digest()));
         }
     }
@@ -186,7 +185,8 @@ impl Images for KvmEngine {
     fn release_memory(&self, bytes: u64, is_urgent: bool) {
         self.spares.clear();
         self.cache.release_all_retained();
-        let freed = self.cache.release(bytes, if is_urgent { Duration::ZERO } else { SHORT_IDLE });
+        let idle = if is_urgent { Duration::ZERO } else { SHORT_IDLE };
+        let freed = self.cache.release(bytes, IdleTimeouts::all(idle));
         if is_urgent && freed < bytes {
             self.pager.handle().evict(bytes - freed);
         }

@@ -12,7 +12,7 @@ use super::table::Cache;
 use crate::engine::RESERVE_BYTES;
 use crate::engine::{EngineError, ErrorKind};
 use crate::metrics;
-use crate::storage::StorageSettings;
+use crate::storage::{IdleTimeouts, StorageSettings};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between two collections, and between two attempts of a failed migration.
@@ -68,7 +68,7 @@ impl Maintenance {
         thread("scrub").spawn(move || scrub_store(&stop, &store, settings.scrub_interval)).map_err(failed)?;
         let (stop, cache) = (Arc::clone(&maintenance.stop), Arc::clone(cache));
         let images =
-            thread("images").spawn(move || close_idle_images(&stop, &cache, settings.image_idle_timeout)).map_err(failed)?;
+            thread("images").spawn(move || close_idle_images(&stop, &cache, settings.image_idle_timeouts)).map_err(failed)?;
         *maintenance.images.lock() = Some(images);
         Ok(maintenance)
     }
@@ -87,15 +87,17 @@ impl Drop for Maintenance {
     }
 }
 
-fn close_idle_images(stop: &Stop, cache: &Cache, idle_timeout: Duration) {
+fn close_idle_images(stop: &Stop, cache: &Cache, timeouts: IdleTimeouts) {
+    let idle_timeout = timeouts.ordinary;
+
     while stop.sleep(CHECK_INTERVAL) {
         let short_bytes = LOW_MEMORY_BYTES.saturating_sub(vm::host::available_memory().unwrap_or(u64::MAX));
         // A copy that no template or job needs is removed after about one timeout. Writing it first would be wasted work.
         cache.store_remote_copies(if short_bytes > 0 { COLLECT_INTERVAL.min(idle_timeout) } else { idle_timeout * 2 });
-        cache.release(u64::MAX, idle_timeout);
+        cache.release(u64::MAX, timeouts);
         if short_bytes > 0 {
             cache.release_all_retained();
-            cache.release(short_bytes, CHECK_INTERVAL);
+            cache.release(short_bytes, IdleTimeouts::all(CHECK_INTERVAL));
         }
         // Transfers leave tens of megabytes of free buffers in the arenas of many threads.
         vm::host::trim_heap();

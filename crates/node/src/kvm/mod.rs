@@ -44,7 +44,7 @@ use super::network::NetworkSettings;
 use super::offer::ImageServer;
 use super::pager::{Pager, PeerOrigin};
 use super::quic::Credentials;
-use super::storage::StorageSettings;
+use super::storage::{IdleTimeouts, StorageSettings};
 use crate::clock::us;
 use crate::engine::RESERVE_BYTES;
 use crate::engine::named::{SavedImages, reserve_bytes};
@@ -196,7 +196,7 @@ impl KvmEngine {
         }
         self.spares.clear();
         self.cache.release_all_retained();
-        self.cache.release(needed - available, Duration::ZERO);
+        self.cache.release(needed - available, IdleTimeouts::all(Duration::ZERO));
         let available = vm::host::available_memory().unwrap_or(u64::MAX);
         if needed <= available {
             return Ok(());
@@ -303,7 +303,7 @@ impl Machines for KvmEngine {
     fn keep_spares(&self, request: &SpareRequest) {
         // Hold the lock, so that the image is not removed or closed in between.
         let state = self.lock();
-        let hot = state.images.get(&request.image).filter(|known| known.children >= images::HOT_CHILDREN);
+        let hot = state.images.get(&request.image).filter(|known| known.is_hot());
         if let Some(image) = hot.and_then(|known| known.open.as_ref()).filter(|image| image.unsettled().is_none()) {
             self.spares.keep(request, image);
         }

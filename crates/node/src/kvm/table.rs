@@ -25,6 +25,10 @@ use super::{Machine, State};
 use crate::engine::{EngineError, ErrorKind, ImageFacts};
 use crate::fitness::Fitness;
 use crate::pager::Handle;
+use crate::storage::IdleTimeouts;
+
+/// Number of children from which a stored image is made fully resident. An image with one child reads only what that needs.
+const HOT_CHILDREN: u64 = 2;
 
 /// An image of the engine. It is open, or stored, or both.
 #[derive(Clone)]
@@ -96,6 +100,11 @@ impl KnownImage {
             cpu: head.cpu.clone(),
             volumes: vm::image::volumes_of(head),
         }
+    }
+
+    /// Whether the image has had several children since it was opened.
+    pub(super) fn is_hot(&self) -> bool {
+        self.children >= HOT_CHILDREN
     }
 
     pub(super) fn digest(&self) -> Option<Digest> {
@@ -197,8 +206,8 @@ pub(super) struct Cache {
 }
 
 impl Cache {
-    /// Returns the open images that have been unused for at least `idle`, least recently used first.
-    fn unused(state: &mut State, idle: Duration) -> Vec<ImageId> {
+    /// Returns the open images that have been unused for at least their timeout, least recently used first.
+    fn unused(state: &mut State, timeouts: IdleTimeouts) -> Vec<ImageId> {
         // Closing the template of a resumed or moved machine would free nothing, and the next such machine could not share it.
         let ancestors: HashSet<ImageId> = state.bases().filter_map(|(_, base)| base.shared_ancestor()).collect();
         let is_in_use = |image: &Arc<Image>| ancestors.contains(&image.id()) || state.is_in_use(image);
@@ -208,9 +217,10 @@ impl Cache {
         let mut unused = Vec::new();
         for (id, is_in_use) in open.collect::<Vec<_>>() {
             let Some(known) = state.images.get_mut(&id) else { continue };
+            let timeout = if known.is_hot() { timeouts.hot } else { timeouts.ordinary };
             if is_in_use {
                 known.used = Instant::now();
-            } else if known.used.elapsed() >= idle {
+            } else if known.used.elapsed() >= timeout {
                 unused.push((known.used, id));
             }
         }
@@ -238,11 +248,11 @@ impl Cache {
         self.release_retained(&HashSet::new())
     }
 
-    /// Closes stored images that have been unused for at least `idle`, until `bytes` are freed. Returns the bytes freed.
-    pub(super) fn release(&self, bytes: u64, idle: Duration) -> u64 {
+    /// Closes stored images that have been unused for at least their timeout, until `bytes` are freed. Returns the bytes freed.
+    pub(super) fn release(&self, bytes: u64, timeouts: IdleTimeouts) -> u64 {
         let (mut freed, mut closed) = (0, Vec::new());
         let mut state = self.state.lock();
-        for id in Self::unused(&mut state, idle) {
+        for id in Self::unused(&mut state, timeouts) {
             let known = state.images.get_mut(&id).filter(|known| known.stored.is_some() && freed < bytes);
             if let Some(image) = known.and_then(|known| known.open.take()) {
                 freed += image.own_bytes().unwrap_or(0);
@@ -280,7 +290,7 @@ impl Cache {
     /// Writes the complete copies of other nodes' images that have been unused for `idle` to the store, so that they can be
     /// closed. They get no name, so they last until they are removed or the node restarts.
     pub(super) fn store_remote_copies(&self, idle: Duration) {
-        let unused = Self::unused(&mut self.state.lock(), idle);
+        let unused = Self::unused(&mut self.state.lock(), IdleTimeouts::all(idle));
         for id in unused {
             self.store_if(id, |image| image.own_host_image().is_some_and(|of| of.is_settled()));
         }
