@@ -197,9 +197,9 @@ sandboxes: setup-build ## build the root file systems for E2B's SDKs, `sandbox` 
 
 package: setup-build sandboxes ## package farfork, its guests, the sandbox images, farfork-chaos and farfork-bench into target/package as reproducible .deb, .rpm and tar archives
 	@./deploy/setup.sh package
-	FARFORK_VERSION=$$(./deploy/package/build.sh version) $(PROGRESS) "compiling farfork" cargo build --release --package farfork --package farfork-chaos
-	@# Separately, so that the features of its dependencies do not get into farfork.
-	$(PROGRESS) "compiling benchmarks" cargo build --release --package farfork-bench
+	FARFORK_VERSION=$$(./deploy/package/build.sh version) $(PROGRESS) "compiling farfork" cargo build --release --package farfork
+	@# Separately, so that the features of their dependencies, such as `testing`, do not get into farfork.
+	FARFORK_VERSION=$$(./deploy/package/build.sh version) $(PROGRESS) "compiling the tools" cargo build --release --package farfork-chaos --package farfork-bench
 	@rm -rf target/package
 	@release="$${CARGO_TARGET_DIR:-target}/release" && \
 		./deploy/package/build.sh "$$release/farfork" "$$(./deploy/guest/build.sh all kernels)" target/package "$$release/farfork-chaos" "$$release/bench"
