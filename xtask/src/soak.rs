@@ -13,6 +13,8 @@ use crate::nextest::{self, Test};
 use crate::report::{self, Outcome};
 
 const PROFILE: &str = "soak";
+/// Distance between the first seeds of two runs. A simulation tries consecutive seeds, which the next run must not repeat.
+const SEED_STRIDE: u64 = 1000;
 
 #[derive(Default, Serialize, Deserialize)]
 struct Record {
@@ -115,9 +117,15 @@ pub(crate) fn run(seeds: u64, only: Option<&str>) -> Result<bool> {
         }
         record.seed = seed;
         record.write(&path)?;
+
+        let first_seed = (seed - 1) * SEED_STRIDE + 1;
         let mut command = nextest::run(&root, PROFILE)?;
         command.args(remaining.iter().map(|test| format!("--filterset={}", test.filter())));
-        command.env("FARFORK_COUNT", "full").env("FARFORK_SEED", seed.to_string()).status().context("cargo nextest run")?;
+        command
+            .env("FARFORK_COUNT", "full")
+            .env("FARFORK_SEED", first_seed.to_string())
+            .status()
+            .context("cargo nextest run")?;
         record.take_report(&junit, &directory)?;
         record.write(&path)?;
     }
