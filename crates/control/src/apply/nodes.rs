@@ -90,12 +90,16 @@ pub(super) fn add_token(state: &mut State, token: Digest, name: &Name, role: Rol
 
 pub(super) fn use_token(state: &mut State, token: Digest, (id, proven): (NodeId, Digest), name: &Name) -> CommandResult {
     check_new(state, id)?;
-    check_name(state, name, id)?;
     if state.pools.workers.contains_key(&id) {
         return Err(Refusal::NodeExists(id));
     }
+
+    // The name of a used token is taken too, but the token is the cause to report.
+    let name_check = check_name(state, name, id);
     let token = state.tokens.get_mut(&token).filter(|token| token.used_by.is_none_or(|by| by == (id, proven)));
     let token = token.ok_or(Refusal::BadToken)?;
+    name_check?;
+
     if token.name != *name {
         return Err(Refusal::OtherName(token.name.clone()));
     }

@@ -366,6 +366,7 @@ fn join_token_is_single_use_named_and_expires() {
     let taken = Command::UseToken { token: token(1), node: node(1), proven: Digest::of(&[7]), name: name("node-2") };
     assert_eq!(cluster.run(taken), Err(Refusal::NodeExists(node(1))));
     cluster.register(2, 1, 10, &[]).unwrap();
+    assert_eq!(cluster.run(show(1, 3, "node-2")), Err(Refusal::BadToken), "used by a node that has registered");
     let facts = NodeFacts { name: name("node-2"), ..node_facts(3, 10) };
     let same_name = Command::Register { node: node(3), incarnation: 1, facts, images: vec![] };
     assert_eq!(cluster.run(same_name), Err(Refusal::NameTaken(name("node-2"))));
