@@ -535,7 +535,7 @@ impl Inner {
                 Ok(Response::NotLeader(_)) => {}
                 Ok(Response::NoQuorum) | Err(TransportError::NoAnswer { .. }) => may_be_committed = true,
                 Err(TransportError::Unreachable { .. }) => {}
-                Ok(Response::Forbidden) => return Err(ConsensusError::Forbidden { what: describe(request) }),
+                Ok(Response::Forbidden) => return Err(ConsensusError::Forbidden { what: describe_forbidden(request) }),
                 // Fatal only if this member has stopped. If another member has, keep looking for the leader.
                 Ok(Response::Stopped(why)) if self.stopped().is_some() => return Err(ConsensusError::Stopped { why }),
                 // It may have stopped after it has replicated the entry.
@@ -717,10 +717,10 @@ impl Inner {
     }
 }
 
-fn describe(request: &Request) -> String {
+fn describe_forbidden(request: &Request) -> String {
     match request {
-        Request::Propose { command, .. } => command.to_string(),
-        Request::Read => "a read".to_owned(),
-        _ => "a Raft message".to_owned(),
+        Request::Propose { command, .. } => format!("it may not make the change \"{command}\""),
+        Request::Read => "it may not read the cluster's state".to_owned(),
+        _ => "it may not send this Raft message".to_owned(),
     }
 }

@@ -158,6 +158,15 @@ fn repair_without_a_quorum_leaves_the_node_unchanged() {
 }
 
 #[test]
+fn refusal_of_a_learner_does_not_read_as_a_change() {
+    let cluster = Cluster::with_fakes("learner", 4, 3);
+    for command in ["revoke", "drain", "cordon", "uncordon"] {
+        let output = cluster.node(3).cli(&["node", command, "node-0"]);
+        assert!(output.code != Some(0) && output.err.contains("it may not make the change"), "{output:?}");
+    }
+}
+
+#[test]
 fn learner_is_repaired_and_revoked_or_removed_node_is_rejected() {
     let mut cluster = Cluster::with_fakes("outcast", 4, 3);
     let lose_log = |cluster: &mut Cluster, host| {
