@@ -111,7 +111,10 @@ impl Machines {
         if spec.verify {
             running = self.verified(running, &mut failures);
         }
-        tracing::info!(image = %image.facts.id, children = running.len(), failures = failures.len(), "fork");
+        // A line for each task would flood the log.
+        if !spec.settings.purpose.is_task() || !failures.is_empty() {
+            tracing::info!(image = %image.facts.id, children = running.len(), failures = failures.len(), "fork");
+        }
         let (running, failures) = batch_outcome(running, failures)?;
         // A task's machine is announced once its job is known.
         if !spec.settings.purpose.is_task() && !spec.settings.is_inspection() {

@@ -121,7 +121,7 @@ impl Machines {
         let claims: Vec<_> = ids.iter().map(|id| self.registry.claim_on_request(*id)).collect();
         let claimed: Vec<MachineId> = claims.iter().flatten().copied().collect();
 
-        let (_, failures) = self.kill_claimed(&claimed);
+        let (_, failures) = self.kill_and_log(&claimed);
         let failures: HashMap<MachineId, NodeError> = failures.into_iter().collect();
         claims.into_iter().map(|claim| claim.and_then(|id| failures.get(&id).cloned().map_or(Ok(id), Err))).collect()
     }
@@ -142,18 +142,24 @@ impl Machines {
             }
         }
 
-        let (killed, more_failures) = self.kill_claimed(&claimed);
+        let (killed, more_failures) = self.kill_and_log(&claimed);
         failures.extend(more_failures);
         (killed, failures)
     }
 
-    /// Kills one machine.
+    /// Kills one machine. This is not logged, since it happens at the end of every task.
     ///
     /// # Errors
     /// [`NodeError`] if the machine is not running, or cannot be killed.
     pub fn kill_one(&self, id: MachineId) -> Result<(), NodeError> {
         let (killed, failures) = self.kill_claimed(&[self.registry.claim(id)?]);
         batch_outcome(killed, failures).map(drop)
+    }
+
+    fn kill_and_log(&self, claimed: &[MachineId]) -> Killed {
+        let (killed, failures) = self.kill_claimed(claimed);
+        tracing::info!(killed = killed.len(), failures = failures.len(), "kill");
+        (killed, failures)
     }
 
     /// Flushes the volumes of claimed machines, and kills them.
@@ -168,7 +174,6 @@ impl Machines {
             }
         }
 
-        tracing::info!(killed = killed.len(), failures = failures.len(), "kill");
         (killed, failures)
     }
 
@@ -332,7 +337,7 @@ impl Machines {
     /// # Errors
     /// The first machine's [`NodeError`] if no machine could be killed.
     pub fn kill_all(&self) -> Result<(), NodeError> {
-        let (killed, failures) = self.kill_claimed(&self.registry.claim_all());
+        let (killed, failures) = self.kill_and_log(&self.registry.claim_all());
         batch_outcome(killed, failures).map(drop)
     }
 
