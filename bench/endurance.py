@@ -30,7 +30,8 @@ PERIODS = 6
 GROWTH_MAX = 1.1
 RAM_MIB = 192
 HEAP_MIB = 8
-TASKS = 10
+# A node remembers its last 10,000 machines and their events. Jobs of this size fill those histories early in the run.
+TASKS = 300
 # Time for the nodes to free what a round has removed.
 REST_S = 1
 # Like the operations, the control starts a process, touches new memory and computes. Its time follows the speed of the host.
