@@ -13,6 +13,11 @@ use tokio::sync::watch;
 
 /// Approximate memory for each tenant's events. A busy tenant evicts only its own.
 const TENANT_BYTES_MAX: usize = 16 << 20;
+/// Average number of bytes that malloc adds to a small allocation.
+const ALLOCATION_OVERHEAD: usize = 24;
+/// A node of a `BTreeMap` has room for 11 entries, and is usually more than half full.
+const LABEL_NODE_BYTES: usize = 11 * size_of::<(String, String)>() + ALLOCATION_OVERHEAD;
+const LABELS_PER_NODE: usize = 6;
 /// Approximate size of a page.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 /// The longest time for which a response waits for an event.
@@ -36,7 +41,8 @@ struct Inner {
 
 #[derive(Debug, Default)]
 struct Ring {
-    events: VecDeque<(u64, ClusterEvent)>,
+    /// Boxed, because a full ring in time touches all of its capacity, which can be twice its length.
+    events: VecDeque<(u64, Box<ClusterEvent>)>,
     bytes: usize,
     /// Time of the last event that was evicted.
     evicted_us: u64,
@@ -98,7 +104,7 @@ impl EventLog {
         inner.clock_us = time;
         let ring = inner.by_tenant.entry(event.tenant.clone()).or_default();
         ring.bytes += size_of_event(&event);
-        ring.events.push_back((time, ClusterEvent { unix_ms: now / 1000, ..event }));
+        ring.events.push_back((time, Box::new(ClusterEvent { unix_ms: now / 1000, ..event })));
         while ring.bytes > TENANT_BYTES_MAX
             && let Some((time, evicted)) = ring.events.pop_front()
         {
@@ -145,7 +151,7 @@ impl EventLog {
                     break;
                 }
                 bytes += size_of_event(event);
-                page.events.push((*time, event.clone()));
+                page.events.push((*time, ClusterEvent::clone(event)));
             }
         }
         page.events.retain(|(time, _)| *time <= page.until_us);
@@ -154,9 +160,16 @@ impl EventLog {
     }
 }
 
+/// Estimates the memory that an event takes in its ring, with all of its allocations.
 fn size_of_event(event: &ClusterEvent) -> usize {
-    let labels: usize = event.labels.iter().map(|label| size_of::<(String, String)>() + label.0.len() + label.1.len()).sum();
-    size_of::<ClusterEvent>() + labels + event.message.as_ref().map_or(0, String::len)
+    let fields = [&event.tenant, &event.name, &event.reason, &event.message].into_iter().flatten().chain([&event.kind]);
+    let labels = event.labels.iter().flat_map(|(key, value)| [key, value]);
+    let text_bytes: usize = fields.chain(labels).map(|text| text.len() + ALLOCATION_OVERHEAD).sum();
+
+    let label_bytes = event.labels.len().div_ceil(LABELS_PER_NODE) * LABEL_NODE_BYTES;
+    let entry_bytes = size_of::<(u64, Box<ClusterEvent>)>() + size_of::<ClusterEvent>() + ALLOCATION_OVERHEAD;
+
+    entry_bytes + label_bytes + text_bytes
 }
 
 fn wall_us() -> u64 {
@@ -179,6 +192,28 @@ mod tests {
         record(&log, "a", String::new());
         assert!(log.read(&range).events.is_empty());
         assert_eq!(log.read(&Range { until_us: log.advance(0), ..range }).events.len(), 1);
+    }
+
+    #[test]
+    fn small_allocations_count_towards_the_limit() {
+        // The least that glibc takes for a string, and that a map takes for its first entry.
+        const STRING_BYTES: usize = 32;
+        const MAP_BYTES: usize = 11 * size_of::<(String, String)>();
+
+        let plain = ClusterEvent { reason: Some("KILLED".to_owned()), ..ClusterEvent::new("machine.ended", None) };
+        let labelled = ClusterEvent { labels: [("team".to_owned(), "search".to_owned())].into(), ..plain.clone() };
+
+        for (event, heap_bytes) in [(plain, 2 * STRING_BYTES), (labelled, 4 * STRING_BYTES + MAP_BYTES)] {
+            let log = EventLog::default();
+            (0..100_000).for_each(|_| log.record(event.clone()));
+
+            let count = log.inner.lock().by_tenant[&None].events.len();
+            let least_bytes = count * (size_of::<ClusterEvent>() + heap_bytes);
+            assert!(
+                (TENANT_BYTES_MAX / 2..=TENANT_BYTES_MAX).contains(&least_bytes),
+                "{count} events take {least_bytes} bytes"
+            );
+        }
     }
 
     #[test]
