@@ -45,3 +45,7 @@ def query(statements: str, reuse_connection: bool = False) -> object:
 
 query(LOAD, reuse_connection=True)
 query(WARM_UP, reuse_connection=True)
+
+# Each test opens a connection, so warm that up too: once with changes to the catalogs, and once after them.
+query(WARM_UP)
+query("SELECT 1")
