@@ -177,8 +177,7 @@ impl Ancestry {
         let all: BTreeSet<&Scope> = self.links.iter().map(|link| &link.scope).collect();
         let (whole, partial): (BTreeSet<&Scope>, BTreeSet<&Scope>) = all.iter().copied().partition(|of| of.contains(scope));
         let steps = steps_with(&whole)?;
-        // More links can only move an ancestor forward. If all of them together do not, no subset does.
-        let is_uniform = steps.len() == 1 && steps_with(&all).is_ok_and(|others| others == steps);
+        let is_uniform = matches!(steps[..], [Step::Open(base)] if self.is_base_of_all_paths(base, one, other, &whole));
         let mut layers = vec![(whole.clone(), Layer { scope: scope.clone(), steps })];
         if !is_uniform {
             for (scopes, region) in regions(scope, whole, &partial)? {
@@ -193,6 +192,18 @@ impl Ancestry {
             return Err(NoBase::TooComplex);
         }
         Ok(layers.into_iter().map(|(_, layer)| layer).collect())
+    }
+
+    /// Whether `base` is certain to stay the only best ancestor of two states, whichever links are added to those of the scopes
+    /// in `whole`. This saves dividing the paths into regions, of which there may be too many.
+    fn is_base_of_all_paths(&self, base: Point, one: Point, other: Point, whole: &BTreeSet<&Scope>) -> bool {
+        // A narrower link would make a state an ancestor of the base only for its own paths.
+        let whole_links: Vec<&Link> = self.links.iter().filter(|link| whole.contains(&link.scope)).collect();
+        let before_base = reach(&whole_links, &[base]);
+
+        // The base already has the changes of every link into those states.
+        let later_links: Vec<&Link> = self.links.iter().filter(|link| !has_point(&before_base, link.to)).collect();
+        common_ancestors(&later_links, &[one], &[other]).into_iter().all(|point| has_point(&before_base, point))
     }
 }
 
@@ -239,11 +250,8 @@ fn add_steps(links: &[&Link], one: &[Point], other: &[Point], steps: &mut Vec<St
 
 /// Returns the common ancestors from which no other common ancestor descends, oldest first.
 fn best_ancestors(links: &[&Link], one: &[Point], other: &[Point]) -> Vec<Point> {
-    let of_other = reach(links, other);
-    let shared = |(line, state): (LineId, StateId)| Some(Point { state: state.min(*of_other.get(&line)?), line });
-    let common: BTreeSet<Point> = reach(links, one).into_iter().filter_map(shared).collect();
     let mut best: Vec<(Point, Reach)> = Vec::new();
-    for point in common.into_iter().rev() {
+    for point in common_ancestors(links, one, other).into_iter().rev() {
         if !best.iter().any(|(_, reached)| has_point(reached, point)) {
             // The clocks of different lines may disagree, so an older point can descend from a newer one.
             let reached = reach(links, &[point]);
@@ -252,6 +260,13 @@ fn best_ancestors(links: &[&Link], one: &[Point], other: &[Point]) -> Vec<Point>
         }
     }
     best.into_iter().rev().map(|(point, _)| point).collect()
+}
+
+/// Returns the newest common ancestor on each line.
+fn common_ancestors(links: &[&Link], one: &[Point], other: &[Point]) -> BTreeSet<Point> {
+    let of_other = reach(links, other);
+    let shared = |(line, state): (LineId, StateId)| Some(Point { state: state.min(*of_other.get(&line)?), line });
+    reach(links, one).into_iter().filter_map(shared).collect()
 }
 
 /// The newest state of each line that some states descend from.
@@ -312,6 +327,75 @@ mod tests {
         let merges = [(point(1, 2), point(2, 3)), (point(3, 4), point(1, 5)), (point(3, 6), point(2, 7))];
         let steps = [Step::Open(point(1, 2)), Step::Open(point(3, 4)), Step::Open(point(1, 1)), Step::Merge];
         assert_eq!(base(&graph(merges.map(|(from, to)| (from, to, scope(&[])))), &[])[0].steps, steps);
+    }
+
+    #[test]
+    fn a_merge_of_other_paths_does_not_hide_an_ancestor() {
+        // State 4 of line 2 descends from line 3 only in /a. Both lines get /b from line 3 later.
+        let graph = graph([
+            (point(3, 2), point(2, 3), scope(&["/a"])),
+            (point(2, 4), point(1, 5), scope(&[])),
+            (point(3, 2), point(1, 6), scope(&["/b"])),
+            (point(3, 2), point(2, 7), scope(&["/b"])),
+        ]);
+
+        let steps = vec![Step::Open(point(3, 2)), Step::Open(point(2, 4)), Step::Open(point(1, 1)), Step::Merge];
+        assert_eq!(base(&graph, &[])[1..], [Layer { scope: scope(&["/b"]), steps }]);
+    }
+
+    #[test]
+    fn a_merge_of_all_paths_replaces_any_number_of_narrow_ones() {
+        let directions = [(1, 2), (2, 1), (3, 1), (3, 2), (1, 3), (2, 3)];
+        let narrow = (1..60).zip(directions.into_iter().cycle()).map(|(round, (source, target))| {
+            let scope = Scope { paths: Vec::new(), excluded: vec![format!("*.{round}")] };
+            (point(source, round * 2), point(target, round * 2 + 1), scope)
+        });
+        let graph = graph(narrow.chain([(point(2, 200), point(1, 201), scope(&[]))]));
+
+        assert_eq!(base(&graph, &[]), [Layer { scope: scope(&[]), steps: vec![Step::Open(point(2, 200))] }]);
+    }
+
+    #[test]
+    fn each_path_gets_the_base_of_its_own_graph() {
+        let first = std::env::var("FARFORK_SEED").map_or_else(|_| fastrand::u64(..1 << 60), |seed| seed.parse().unwrap());
+        for seed in first..first + 5000 {
+            let rng = &mut fastrand::Rng::with_seed(seed);
+            let graph = graph((1..rng.u128(2..12)).map(|round| {
+                let mut lines = [1, 2, 3];
+                rng.shuffle(&mut lines);
+                (point(lines[0], round * 2), point(lines[1], round * 2 + 1), random_scope(rng))
+            }));
+
+            let [one, other] = [1, 2].map(|line| point(line, u128::MAX));
+            let merged = random_scope(rng);
+            let layers = match graph.base(one, other, &merged) {
+                Err(NoBase::TooComplex) => continue,
+                layers => layers.unwrap_or_else(|error| panic!("FARFORK_SEED={seed}: {error}")),
+            };
+
+            for path in ["/a/x/file", "/a/file", "/b/file", "/file"].into_iter().filter(|path| covers(&merged, path)) {
+                let links: Vec<&Link> = graph.links.iter().filter(|link| covers(&link.scope, path)).collect();
+                let mut expected = Vec::new();
+                add_steps(&links, &[one], &[other], &mut expected).unwrap();
+
+                let layer = layers.iter().rfind(|layer| covers(&layer.scope, path)).unwrap();
+                assert_eq!(layer.steps, expected, "FARFORK_SEED={seed}: {path} in {layers:?}");
+            }
+        }
+    }
+
+    fn random_scope(rng: &mut fastrand::Rng) -> Scope {
+        let directory = vec![rng.choice(["/a", "/a/x", "/b"]).unwrap().to_owned()];
+        match rng.u8(..3) {
+            0 => Scope { paths: directory, excluded: Vec::new() },
+            1 => Scope { paths: Vec::new(), excluded: directory },
+            _ => Scope::default(),
+        }
+    }
+
+    fn covers(scope: &Scope, path: &str) -> bool {
+        let is_below = |directory: &str| Path::new(path).starts_with(directory);
+        scope.roots().any(is_below) && !scope.excluded.iter().any(|directory| is_below(directory))
     }
 
     #[test]
