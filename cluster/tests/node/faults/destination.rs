@@ -1,15 +1,14 @@
 //! Faults of the node that children run on.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use fastrand::Rng;
 use rustix::process::{Pid, Signal, kill_process};
 use vm::harness::{count, seed};
 
+use super::memory_group::MemoryGroup;
 use super::stage::{IMAGE_BYTES, Stage, family};
 use super::{CHILDREN, assert_only, inject_all};
-use crate::support::Node;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
@@ -30,7 +29,7 @@ fn real_children_exit_with_their_node_pager_or_worker() {
 
 fn inject(stage: &mut Stage, rng: &mut Rng, fault: Fault) -> Vec<String> {
     let digest = stage.warm();
-    let group = MemoryGroup::new();
+    let group = MemoryGroup::new("1M");
     let mut pending = stage.start_fork(&digest, CHILDREN, &[&stage.holder()]);
     stage.wait_until(&mut pending, rng.u64(1..IMAGE_BYTES));
     match fault {
@@ -83,28 +82,4 @@ fn real_children_are_correct_when_their_image_does_not_fit() {
         stage.clear();
     }
     stage.shut_down();
-}
-
-/// A cgroup with a very low memory limit.
-struct MemoryGroup(PathBuf);
-
-impl MemoryGroup {
-    fn new() -> Option<Self> {
-        let group = Self(format!("/sys/fs/cgroup/memory/farfork-test-{}", uuid::Uuid::now_v7().simple()).into());
-        let is_made =
-            std::fs::create_dir(&group.0).is_ok() && std::fs::write(group.0.join("memory.limit_in_bytes"), "1M").is_ok();
-        is_made.then_some(group)
-    }
-
-    /// Moves the node into this cgroup, which is then charged for the node's new allocations.
-    fn add(&self, node: &Node) {
-        std::fs::write(self.0.join("cgroup.procs"), node.pid().as_raw_pid().to_string()).unwrap();
-    }
-}
-
-impl Drop for MemoryGroup {
-    fn drop(&mut self) {
-        // The cgroup can be removed once its node has exited.
-        std::fs::remove_dir(&self.0).unwrap_or_default();
-    }
 }

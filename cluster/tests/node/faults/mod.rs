@@ -6,7 +6,9 @@ mod chains;
 mod destination;
 mod liar;
 mod lies;
+mod memory_group;
 mod sharing;
+mod short_memory;
 mod sources;
 mod stage;
 

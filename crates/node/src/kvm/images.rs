@@ -15,9 +15,10 @@ use vm::image::Image;
 use vm::probe::{self, Command};
 
 use super::errors::{load_error, pager_error, pool_error, save_error, unknown_image, wrong_proof};
+use super::maintenance::LOW_MEMORY_BYTES;
 use super::table::KnownImage;
 use super::{EPOCH, KvmEngine, remote};
-use crate::engine::{EngineError, ErrorKind, Guest, ImageFacts, Images, OpenSpec, Residency, Unshared};
+use crate::engine::{EngineError, ErrorKind, Guest, ImageFacts, Images, OpenSpec, RESERVE_BYTES, Residency, Unshared};
 use crate::guest::template::{BuildSpec, Stage};
 use crate::pager::Usage;
 use crate::storage::IdleTimeouts;
@@ -87,9 +88,16 @@ impl KvmEngine {
 
     /// Starts reading all RAM of a stored image that has had several children. Once that is done, forks need no pager.
     pub(super) fn fill_if_hot(&self, known: &KnownImage, image: &Image) {
-        if let Some(host_image) = image.unsettled().filter(|of| of.stored().is_some() && known.is_hot()) {
-            self.pager.handle().fill((known.tenant.clone(), host_image.digest()));
+        let Some(host_image) = image.unsettled().filter(|of| of.stored().is_some() && known.is_hot()) else { return };
+
+        // The pager reads nothing unless all of it fits. That is no failure, so images that jobs are using stay open.
+        let needed_bytes = host_image.data_bytes().saturating_sub(host_image.resident_bytes()) + LOW_MEMORY_BYTES;
+        let short_bytes = needed_bytes.saturating_sub(vm::host::available_memory().unwrap_or(u64::MAX));
+        if short_bytes > 0 {
+            self.cache.release(short_bytes, IdleTimeouts::all(SHORT_IDLE));
         }
+
+        self.pager.handle().fill((known.tenant.clone(), host_image.digest()));
     }
 
     fn open_stored(&self, stored: &Arc<StoredImage>) -> Result<Arc<Image>, EngineError> {
@@ -108,6 +116,7 @@ impl KvmEngine {
                 .open_stored(host, stored, ancestor.as_deref(), usage)
                 .map_err(|error| pager_error(error, self.node))
         } else {
+            self.make_room(stored.head().ram_data_bytes() + RESERVE_BYTES);
             vm::image::load(host, stored).map_err(|error| load_error(error, &stored.digest(), self.node))
         };
         opened.map_err(|error| self.saved.damaged(stored, error))

@@ -187,17 +187,23 @@ impl KvmEngine {
         }
     }
 
-    /// Rejects a fork whose children would not fit into the host's memory even if they never wrote a page.
-    fn check_memory(&self, class: Class, count: usize) -> Result<(), EngineError> {
-        let available = vm::host::available_memory().unwrap_or(u64::MAX);
-        let needed = RESERVE_BYTES + vm::pool::machine_cost_bytes(class) * u64::try_from(count).unwrap_or(u64::MAX);
-        if needed <= available {
-            return Ok(());
+    /// Frees spare children and unused images if the host has less than `needed_bytes` available. Returns the available bytes.
+    fn make_room(&self, needed_bytes: u64) -> u64 {
+        let available_bytes = vm::host::available_memory().unwrap_or(u64::MAX);
+        if needed_bytes <= available_bytes {
+            return available_bytes;
         }
+
         self.spares.clear();
         self.cache.release_all_retained();
-        self.cache.release(needed - available, IdleTimeouts::all(Duration::ZERO));
-        let available = vm::host::available_memory().unwrap_or(u64::MAX);
+        self.cache.release(needed_bytes - available_bytes, IdleTimeouts::all(Duration::ZERO));
+        vm::host::available_memory().unwrap_or(u64::MAX)
+    }
+
+    /// Rejects a fork whose children would not fit into the host's memory even if they never wrote a page.
+    fn check_memory(&self, class: Class, count: usize) -> Result<(), EngineError> {
+        let needed = RESERVE_BYTES + vm::pool::machine_cost_bytes(class) * u64::try_from(count).unwrap_or(u64::MAX);
+        let available = self.make_room(needed);
         if needed <= available {
             return Ok(());
         }

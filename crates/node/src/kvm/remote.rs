@@ -5,6 +5,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use paging::PagerError;
 use parking_lot::{Mutex, MutexGuard};
 use store::{Store, StoredImage};
 use types::{Digest, Head, ImageId, Tenant};
@@ -137,11 +138,14 @@ impl KvmEngine {
             return self.keep_stored(&stored, &spec.image);
         }
 
-        let open = || self.pager.handle().open(spec.clone()).map_err(|error| pager_error(error, self.node));
+        let open = || self.pager.handle().open(spec.clone());
         let opened = match open() {
-            Err(EngineError { kind: ErrorKind::Exhausted, .. }) if self.cache.release_all_retained() => open()?,
-            opened => opened?,
+            Err(PagerError::NoMemory { needed_bytes, .. }) if self.make_room(needed_bytes) >= needed_bytes => open(),
+            // Retained images also hold file descriptors and mappings.
+            Err(PagerError::TooManyImages { .. } | PagerError::Open { .. }) if self.cache.release_all_retained() => open(),
+            opened => opened,
         };
+        let opened = opened.map_err(|error| pager_error(error, self.node))?;
         self.keep(KnownImage::new(opened.image, spec.tenant.clone(), opened.about.pattern_pages))
     }
 

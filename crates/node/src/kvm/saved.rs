@@ -80,10 +80,11 @@ impl Store for KvmEngine {
     fn make_resident(&self, image: ImageId, room_bytes: u64) -> Result<(), EngineError> {
         let KnownImage { open: None, stored: Some(stored), tenant, .. } = self.known(image)? else { return Ok(()) };
         let copy = self.lock().best_copy(&tenant, stored.digest(), Fitness::Whole).and_then(|copy| copy.open);
-        let spare_bytes = vm::host::available_memory().unwrap_or(u64::MAX).saturating_sub(LOW_MEMORY_BYTES);
+        let data_bytes = stored.head().ram_data_bytes();
+        let needed_bytes = data_bytes + LOW_MEMORY_BYTES;
         let loaded = match copy.filter(|copy| copy.unsettled().is_none()) {
             Some(copy) => copy,
-            None if stored.head().ram_data_bytes() > room_bytes.min(spare_bytes) => return Ok(()),
+            None if data_bytes > room_bytes || self.make_room(needed_bytes) < needed_bytes => return Ok(()),
             None => vm::image::load(self.pool.host(), &stored.reopen())
                 .map_err(|error| self.saved.damaged(&stored, load_error(error, &stored.digest(), self.node)))?,
         };
