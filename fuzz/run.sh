@@ -9,7 +9,7 @@ host=$(rustc -vV | sed -n 's/^host: //p')
 export RUSTFLAGS="--cfg fuzzing -Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
 -Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-pc-table \
 -Cllvm-args=-sanitizer-coverage-trace-compares -Ccodegen-units=1 -Cdebug-assertions"
-cargo build --quiet --release --target "$host"
+cargo build --quiet --release --target "$host" --target-dir target
 for target in ${*:-$(basename -s .rs fuzz_targets/*.rs)}; do
     mkdir -p "found/$target" "artifacts/$target"
     echo "fuzzing $target for ${FUZZ_SECONDS:=60} s"
