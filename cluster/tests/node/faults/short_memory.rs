@@ -8,8 +8,7 @@ use super::memory_group::MemoryGroup;
 use crate::between::{listening, trust_each_other, warm};
 use crate::support::{Node, PROGRAM, eventually};
 
-/// The probe fills a quarter of its RAM.
-const RAM: &str = "4GiB";
+/// The probe fills a quarter of its RAM. Each image has another size, since equal images would share their memory.
 const IMAGE_BYTES: u64 = 1 << 30;
 /// One image leaves more than the 1 GiB below which a node closes images by itself, but too little for another and the reserve.
 const LIMIT: &str = "2280M";
@@ -21,11 +20,11 @@ fn real_unused_image_makes_room_for_one_that_is_needed() {
         return;
     };
     let (source, address) = listening(tempfile::tempdir().unwrap(), &[], "");
-    let (_, remote) = warm(&source, RAM);
+    let (_, remote) = warm(&source, "4096MiB");
 
     let node = Node::start_in(tempfile::tempdir().unwrap(), &[]);
-    for name in ["one", "other"] {
-        node.json(&["image", "save", &warm(&node, RAM).0, name]);
+    for (name, ram) in [("one", "4098MiB"), ("other", "4100MiB")] {
+        node.json(&["image", "save", &warm(&node, ram).0, name]);
     }
     let mut command = group.command();
     command.arg(PROGRAM);
