@@ -164,7 +164,7 @@ impl Backups {
                 "run the command on the host of such a voter",
             ));
         }
-        member.wait_for_first_registration().await;
+        member.wait_for_registration().await;
         let state = member.read().await?;
         check_format(&state, WITH_CATALOG, "backups")?;
         Ok((Arc::clone(member), Arc::clone(self.services.local.store())))

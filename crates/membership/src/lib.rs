@@ -81,8 +81,8 @@ pub use operation_error::{OperationError, ServiceError};
 
 /// Timeout after which a request fails for lack of a quorum.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time for which a request waits for a new node to register.
-const FIRST_REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for which a request waits for a new or restarted node to register.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
 const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for receiving a message from another member, which may be a whole snapshot.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -386,19 +386,25 @@ impl Membership {
 
     /// Like [`Self::propose`], but `None` means that the command has no idempotency key.
     pub async fn propose_with(&self, key: Option<Uuid>, command: Command) -> Result<CommandResponse, ClusterError> {
-        if matches!(command, Command::AddImage { .. } | Command::Volume { .. }) {
-            self.wait_for_first_registration().await;
+        if let Command::AddImage { .. } | Command::Volume { .. } | Command::Pause { .. } | Command::PauseGroup { .. } = command
+        {
+            self.wait_for_registration().await;
         }
+
         match self.consensus.propose(key.map(Key), command, self.timing.stretch(REQUEST_TIMEOUT)).await? {
             CommandResponse::Refused(refusal) => Err(refusal.into()),
             answer => Ok(answer),
         }
     }
 
-    /// A new node serves requests a moment before it has registered, and the cluster refuses the files of an unknown node.
-    pub async fn wait_for_first_registration(&self) {
-        let until = Instant::now() + self.timing.stretch(FIRST_REGISTRATION_TIMEOUT);
-        while !self.consensus.stale().nodes.contains_key(&self.node) && Instant::now() < until {
+    /// Waits a few seconds at most until the cluster knows this node's incarnation.
+    ///
+    /// A node serves requests a moment before it has registered. Until then the cluster refuses its files, and gives a paused
+    /// machine that it takes to its previous incarnation, which loses the machine at the registration.
+    pub async fn wait_for_registration(&self) {
+        let until = Instant::now() + self.timing.stretch(REGISTRATION_TIMEOUT);
+        let registered = || self.consensus.stale().nodes.get(&self.node).map(|node| node.incarnation);
+        while registered() != Some(self.capacity.incarnation()) && Instant::now() < until {
             tokio::time::sleep(REGISTRATION_POLL_INTERVAL).await;
         }
     }

@@ -191,6 +191,11 @@ mod scripted {
     }
 
     #[test]
+    fn a_restarted_node_registers_before_it_writes() {
+        assert_passes(Script::Restarts);
+    }
+
+    #[test]
     fn a_name_has_one_machine() {
         assert_passes(Script::Names);
     }

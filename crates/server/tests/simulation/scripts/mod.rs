@@ -10,6 +10,7 @@ mod keys;
 mod machines;
 mod recovery;
 mod replicas;
+mod restarts;
 mod rounds;
 mod stops;
 mod volumes;
@@ -51,6 +52,7 @@ pub(crate) enum Script {
     Keys,
     Rounds,
     Replicas,
+    Restarts,
     Broadcasts,
     Volumes,
     Groups,
@@ -87,6 +89,7 @@ pub(crate) async fn run(world: Arc<World>, script: Script) -> Outcome {
             Script::Backup => world.process(0).run(backups::back_up_and_restore).await,
             Script::Stops => stops::lose_the_quorum(&world, host).await,
             Script::Replicas => replicas::catch_up_before_refusing(&world).await,
+            Script::Restarts => restarts::register_before_writing(&world, host).await,
             Script::Broadcasts => broadcasts::overlap_moves(&world, host).await,
             Script::Groups => groups::stay_together(&world, host).await,
             Script::GroupFaults => groups::survive_faults(&world).await,
