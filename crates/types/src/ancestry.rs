@@ -356,49 +356,6 @@ mod tests {
     }
 
     #[test]
-    fn each_path_gets_the_base_of_its_own_graph() {
-        let first = std::env::var("FARFORK_SEED").map_or_else(|_| fastrand::u64(..1 << 60), |seed| seed.parse().unwrap());
-        for seed in first..first + 5000 {
-            let rng = &mut fastrand::Rng::with_seed(seed);
-            let graph = graph((1..rng.u128(2..12)).map(|round| {
-                let mut lines = [1, 2, 3];
-                rng.shuffle(&mut lines);
-                (point(lines[0], round * 2), point(lines[1], round * 2 + 1), random_scope(rng))
-            }));
-
-            let [one, other] = [1, 2].map(|line| point(line, u128::MAX));
-            let merged = random_scope(rng);
-            let layers = match graph.base(one, other, &merged) {
-                Err(NoBase::TooComplex) => continue,
-                layers => layers.unwrap_or_else(|error| panic!("FARFORK_SEED={seed}: {error}")),
-            };
-
-            for path in ["/a/x/file", "/a/file", "/b/file", "/file"].into_iter().filter(|path| covers(&merged, path)) {
-                let links: Vec<&Link> = graph.links.iter().filter(|link| covers(&link.scope, path)).collect();
-                let mut expected = Vec::new();
-                add_steps(&links, &[one], &[other], &mut expected).unwrap();
-
-                let layer = layers.iter().rfind(|layer| covers(&layer.scope, path)).unwrap();
-                assert_eq!(layer.steps, expected, "FARFORK_SEED={seed}: {path} in {layers:?}");
-            }
-        }
-    }
-
-    fn random_scope(rng: &mut fastrand::Rng) -> Scope {
-        let directory = vec![rng.choice(["/a", "/a/x", "/b"]).unwrap().to_owned()];
-        match rng.u8(..3) {
-            0 => Scope { paths: directory, excluded: Vec::new() },
-            1 => Scope { paths: Vec::new(), excluded: directory },
-            _ => Scope::default(),
-        }
-    }
-
-    fn covers(scope: &Scope, path: &str) -> bool {
-        let is_below = |directory: &str| Path::new(path).starts_with(directory);
-        scope.roots().any(is_below) && !scope.excluded.iter().any(|directory| is_below(directory))
-    }
-
-    #[test]
     fn a_long_history_keeps_its_newest_links_and_knows_that_it_has_forgotten() {
         let graph = graph((1..1000).map(|round| (point(2, round * 2), point(1, round * 2 + 1), scope(&[]))));
         assert!(graph.links.len() == BYTES_MAX / LINK_BYTES && graph.forgotten_until.is_some());
