@@ -10,7 +10,8 @@ pub(super) struct MemoryGroup(PathBuf);
 impl MemoryGroup {
     /// Returns `None` without root or cgroup v1.
     pub(super) fn new(limit: &str) -> Option<Self> {
-        let group = Self(format!("/sys/fs/cgroup/memory/farfork-test-{}", uuid::Uuid::now_v7().simple()).into());
+        // A node would leave a cgroup whose name begins with `farfork-`, taking it for that of another node.
+        let group = Self(format!("/sys/fs/cgroup/memory/test-of-farfork-{}", uuid::Uuid::now_v7().simple()).into());
         let is_made =
             std::fs::create_dir(&group.0).is_ok() && std::fs::write(group.0.join("memory.limit_in_bytes"), limit).is_ok();
         is_made.then_some(group)
