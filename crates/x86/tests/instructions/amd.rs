@@ -20,7 +20,7 @@ const ALIGNMENT: u64 = 17;
 
 /// Returns whether the host is AMD and this case is a known difference.
 pub(crate) fn differs(instruction: &Instruction, case: &Case, expected: &Outcome, found: &Outcome) -> bool {
-    use Mnemonic::{Fxrstor, Fxrstor64, Fxsave, Fxsave64, Ldmxcsr, Loope, Loopne, Movsxd, Pause, Ud0, Ud1};
+    use Mnemonic::{Fxrstor, Fxrstor64, Fxsave, Fxsave64, Ldmxcsr, Loope, Loopne, Movsxd, Pause, Ud0, Ud1, Vldmxcsr};
     let vectors = [expected.vector, found.vector];
     let bytes = &case.code[..instruction.len()];
     let stores = instruction.op_count() > 0 && instruction.op0_kind() == OpKind::Memory;
@@ -41,7 +41,7 @@ pub(crate) fn differs(instruction: &Instruction, case: &Case, expected: &Outcome
             // AMD raises #UD before fetching the operand bytes.
             Ud0 | Ud1 => vectors == [UNDEFINED, PAGE],
             // AMD has an extra MXCSR bit, which also shows in MXCSR_MASK.
-            Ldmxcsr | Fxrstor | Fxrstor64 => vectors == [STEP, PROTECTION],
+            Ldmxcsr | Vldmxcsr | Fxrstor | Fxrstor64 => vectors == [STEP, PROTECTION],
             Fxsave | Fxsave64 => vectors == [STEP, STEP],
             _ if is_prefetch_of_register(instruction) => vectors == [UNDEFINED, STEP],
             // For an operand that extends into non-canonical space, AMD faults on the first part before checking the rest.
@@ -71,8 +71,8 @@ fn prefixes(bytes: &[u8]) -> &[u8] {
     &bytes[..bytes.iter().position(|byte| !is_prefix(byte)).unwrap_or(bytes.len())]
 }
 
-/// Matches PREFETCH with a register operand, which is a no-op on Intel.
-fn is_prefetch_of_register(instruction: &Instruction) -> bool {
+/// Matches PREFETCH with a register operand, which is a no-op on Intel, and raises #UD on AMD.
+pub(crate) fn is_prefetch_of_register(instruction: &Instruction) -> bool {
     matches!(
         instruction.code(),
         Code::Reservednop_rm16_r16_0F0D | Code::Reservednop_rm32_r32_0F0D | Code::Reservednop_rm64_r64_0F0D

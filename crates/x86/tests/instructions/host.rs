@@ -205,7 +205,15 @@ pub(crate) fn difference(instruction: &Instruction, case: &Case, expected: &Outc
 /// Returns the mask of RFLAGS bits that are defined afterwards. A fault preserves all flags.
 fn flags_of(instruction: &Instruction, faults: bool) -> u64 {
     let all = 0x24_4CD5;
-    all & !if faults { dead_flags(instruction) } else { to_rflags(instruction.rflags_undefined()) }
+    all & !if faults { dead_flags(instruction) } else { to_rflags(undefined_flags(instruction)) }
+}
+
+/// Returns iced's bits for the flags that an instruction leaves undefined.
+pub(crate) fn undefined_flags(instruction: &Instruction) -> u32 {
+    // OF is defined only for a count of 1. iced first reduces the count of a rotation through CF modulo 9 or 17.
+    let is_long_rotation = matches!(instruction.mnemonic(), Mnemonic::Rcl | Mnemonic::Rcr)
+        && instruction.try_immediate(1).is_ok_and(|count| count & 0x1F > 1);
+    instruction.rflags_undefined() | if is_long_rotation { RflagsBits::OF } else { 0 }
 }
 
 /// Converts iced's arithmetic flags to those of RFLAGS.

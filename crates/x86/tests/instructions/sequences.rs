@@ -9,8 +9,9 @@ use iced_x86::{
     RepPrefixKind,
 };
 
+use crate::amd;
 use crate::generate::{Generator, is_integer, is_integer_of_v3, value};
-use crate::host::{count, is_comparable, seed, to_rflags};
+use crate::host::{count, is_comparable, seed, to_rflags, undefined_flags};
 use crate::interpreted::Interpreted;
 use crate::machine::Engine;
 use crate::machine::native::{BATCH, CODE, CODE_BYTES, Case, DATA, FS, Native, Outcome, READABLE};
@@ -44,6 +45,7 @@ fn is_plain(instruction: &Instruction) -> bool {
         && instruction.memory_displ_size() < 8 + u32::from(instruction.memory_base() != Register::None)
         && has_plain_operands
         && !is_excluded
+        && !amd::is_prefetch_of_register(instruction)
 }
 
 fn is_plain_integer(instruction: &Instruction) -> bool {
@@ -87,7 +89,7 @@ impl Builder<'_> {
         // A shift by CL may keep flags that are undefined.
         let may_keep = (0..instruction.op_count()).any(|number| instruction.op_register(number) == Register::CL);
         let defined = if may_keep { 0 } else { instruction.rflags_modified() };
-        self.defined = (self.defined | defined) & !instruction.rflags_undefined() & ALL_FLAGS;
+        self.defined = (self.defined | defined) & !undefined_flags(instruction) & ALL_FLAGS;
         true
     }
 

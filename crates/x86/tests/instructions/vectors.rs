@@ -220,8 +220,8 @@ fn difference(instruction: &Instruction, case: &Case, expected: &Outcome, found:
         return None;
     }
     // VCVTPS2PH is the only store that can also raise #XM. Either fault may come first.
-    let is_memory_fault = matches!(found.vector, 12 | 13 | 14 | 17) && found.rip == expected.rip;
-    if instruction.mnemonic() == Mnemonic::Vcvtps2ph && expected.vector == 19 && is_memory_fault {
+    let has_both_faults = matches!([expected.vector, found.vector], [19, 12..=14 | 17] | [12..=14 | 17, 19]);
+    if instruction.mnemonic() == Mnemonic::Vcvtps2ph && has_both_faults && found.rip == expected.rip {
         return None;
     }
 
