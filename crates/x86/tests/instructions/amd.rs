@@ -43,6 +43,10 @@ pub(crate) fn differs(instruction: &Instruction, case: &Case, expected: &Outcome
             // AMD has an extra MXCSR bit, which also shows in MXCSR_MASK.
             Ldmxcsr | Vldmxcsr | Fxrstor | Fxrstor64 => vectors == [STEP, PROTECTION],
             Fxsave | Fxsave64 => vectors == [STEP, STEP],
+            // With a 32-bit address, AMD wraps the elements of a masked move around at 4 GiB.
+            Mnemonic::Vmaskmovps | Mnemonic::Vmaskmovpd | Mnemonic::Vpmaskmovd | Mnemonic::Vpmaskmovq => {
+                vectors == [PAGE, PAGE] && prefixes(bytes).contains(&0x67) && found.cr2.wrapping_sub(expected.cr2) == 1 << 32
+            }
             _ if is_prefetch_of_register(instruction) => vectors == [UNDEFINED, STEP],
             // For an operand that extends into non-canonical space, AMD faults on the first part before checking the rest.
             _ if is_x87(instruction) && matches!(vectors, [PAGE, STACK | PROTECTION]) => {

@@ -28,6 +28,8 @@ fn is_plain(instruction: &Instruction) -> bool {
 
     let is_excluded = match instruction.mnemonic() {
         Bswap | Shld | Shrd => instruction.op0_register().size() == 2 || instruction.memory_size().size() == 2,
+        // If its store faults, only some CPUs have already set flags in MXCSR.
+        Mnemonic::Vcvtps2ph => instruction.op0_kind() == OpKind::Memory,
         other => [Clflush, Cld, Std, Xlatb, Ldmxcsr, Vldmxcsr, Fxsave, Fxsave64, Fxrstor, Fxrstor64].contains(&other),
     };
     let has_plain_operands = instruction.op_kinds().zip(0..).all(|(kind, number)| match kind {
