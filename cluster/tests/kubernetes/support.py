@@ -16,7 +16,10 @@ CHART = Path(__file__).resolve().parents[3] / "deploy/helm/farfork"
 HOST = "198.18.9.1"
 INTERNET = "203.0.113.1"
 NODE = {"resources": {"requests": {"cpu": "10m"}, "limits": {"cpu": 1, "memory": "2Gi"}}}
-VALUES = {"image": {"repository": "localhost/farfork", "tag": "test"}, "onePodPerHost": False, "voters": NODE, "workers": NODE}
+# Where KVM emulates guest kernels, guests would take many minutes to fill their memory.
+CPU = "soft" if Path("/sys/module/kvm_pvm").exists() else "auto"
+IMAGE = {"repository": "localhost/farfork", "tag": "test"}
+VALUES = {"image": IMAGE, "cpu": CPU, "onePodPerHost": False, "voters": NODE, "workers": NODE}
 
 
 def run(command, stdin=""):

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from support import (
     CHART,
+    CPU,
     HOST,
     INTERNET,
     LAB,
@@ -238,7 +239,7 @@ def test_nodes_work_without_privileges():
 
 
 def test_image_alone_gives_guests_a_network_if_it_is_privileged():
-    run("kubectl run alone --image localhost/farfork:test --privileged")
+    run(f"kubectl run alone --image localhost/farfork:test --privileged --env FARFORK_CPU={CPU}")
     wait_until(lambda: farfork("node ls", "alone"), 120)
     assert "198.18.11.1" in farfork("fork base --network -- nslookup -type=a kubernetes.default.svc.cluster.local", "alone")
     run("kubectl delete pod alone")
