@@ -86,7 +86,7 @@ def test_machine_that_runs_out_of_memory_ends_alone():
     bystander = farfork("fork base --on farfork-worker-0 -q")
     machine = farfork("fork base --memory-limit 24MiB --on farfork-worker-0 -q")
     with pytest.raises(AssertionError):
-        guest(machine, "dd if=/dev/zero of=/dev/null bs=80M count=1")
+        guest(machine, "dd if=/dev/zero of=/dev/null bs=80M count=1000")
     wait_until(lambda: "OOM" in farfork(f"show {machine}"), 30)
     # Together these write more than the pod's limit.
     large = farfork("fork base --ram 1GiB -n 3 --on farfork-worker-0 -q").split()

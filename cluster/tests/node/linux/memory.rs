@@ -33,6 +33,22 @@ fn fill(node: &Node, machine: &str, mib: u64) -> String {
 }
 
 #[test]
+fn real_machine_over_its_memory_limit_is_killed_and_one_within_it_is_not() {
+    let node = node(&[]);
+    provide(&node, ROOMY);
+    let [modest, forked] = [(); 2].map(|()| only_child(&node.json(&["fork", ROOMY.name, "--memory-limit", "24MiB"])));
+    let kept = fill(&node, &modest, 16);
+    let branched = only_child(&node.json(&["branch", &modest]));
+
+    for greedy in [forked, branched] {
+        // On the software CPU, this fits into the worker's cgroup. The machine may end before or after the command does.
+        node.cli(&["exec", &greedy, "dd", "if=/dev/zero", "of=/dev/shm/more", "bs=1M", "count=90"]);
+        in_time("the machine is killed", || node.cli(&["show", &greedy]).out.contains("OOM"));
+    }
+    assert_eq!(sh(&node, &modest, SUM), kept);
+}
+
+#[test]
 fn real_memory_that_a_guest_frees_returns_to_the_host() {
     let node = node(&[]);
     provide(&node, ROOMY);

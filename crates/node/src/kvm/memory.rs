@@ -15,7 +15,7 @@ const LARGE_MACHINE_BYTES: u64 = 32 << 20;
 const FILL_FACTOR: u64 = 4;
 
 impl KvmEngine {
-    /// Also starts the work that large machines need in the background.
+    /// Also enforces their own memory limits, and starts the work that large machines need in the background.
     pub(super) fn measure_machines(&self) -> HashMap<MachineId, (u64, Duration)> {
         // After a rollback or an adoption, a worker still has the ID under which it was forked.
         let worker = |(id, machine): (&MachineId, &Machine)| match machine {
@@ -28,6 +28,7 @@ impl KvmEngine {
         for (id, jailed) in workers {
             // A machine that cannot be measured has just exited.
             let Ok((bytes, cpu)) = jailed.measure() else { continue };
+            jailed.enforce_memory_limit();
             if bytes >= LARGE_MACHINE_BYTES {
                 jailed.release_unused_layers();
                 self.fill_small_base(id, bytes);

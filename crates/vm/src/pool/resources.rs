@@ -14,6 +14,7 @@ use types::{EXTENT_PAGES, EXTENT_SIZE, PAGE_SIZE, Reason};
 use super::last_image::Turn;
 use super::machine::Jailed;
 use super::rebase::release_some;
+use super::worker::base_overhead_bytes;
 use super::{Failure, PoolError};
 use crate::ended::Ended;
 use crate::worker::protocol::ToWorker;
@@ -106,9 +107,39 @@ impl Jailed {
     /// If the machine has ended.
     pub fn measure(&self) -> std::io::Result<(u64, Duration)> {
         let (private_bytes, cpu) = self.measure_worker()?;
+        Ok((private_bytes + self.code_bytes() + self.last.sole_bytes(), cpu))
+    }
+
+    /// Kills the machine if it exceeds its memory limit.
+    ///
+    /// A cgroup alone is not enough: a node without root may have none, and a guest could use the room that its cgroup leaves for
+    /// translated code.
+    pub fn enforce_memory_limit(&self) {
+        let limit_bytes = self.last.limit_bytes;
+        if limit_bytes >= self.class().memory().bytes() {
+            return;
+        }
+
+        // A freeze or a rebase may need more for a moment, so measure between those.
+        let Some(turn) = self.last.try_turn() else { return };
+        let Ok((private_bytes, _)) = self.measure_worker() else { return };
+
+        let guest_bytes = limit_bytes + turn.inherited_loose_bytes + turn.lock().released_bytes;
+        // Translated code is not private memory, but its tables are, and they grow with it.
+        let worker_bytes = base_overhead_bytes(self.class()) + self.code_bytes();
+        if private_bytes > guest_bytes + worker_bytes {
+            let detail = format!(
+                "the machine exceeded its memory limit of {} MiB: it used {} MiB",
+                limit_bytes >> 20,
+                private_bytes >> 20
+            );
+            self.worker.kill_with_reason(Ended { reason: Reason::Oom, detail });
+        }
+    }
+
+    fn code_bytes(&self) -> u64 {
         // A compromised worker may report any number.
-        let code_bytes = self.worker.mail().code_bytes.min(self.worker.overhead_bytes);
-        Ok((private_bytes + code_bytes + self.last.sole_bytes(), cpu))
+        self.worker.mail().code_bytes.min(self.worker.overhead_bytes)
     }
 
     /// A worker that has not run since the last call cannot have grown, so an idle machine costs one system call.

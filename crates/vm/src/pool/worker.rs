@@ -485,9 +485,14 @@ impl AsFd for Worker {
 
 /// Bytes that a worker may use besides its guest's pages: for the process, its vCPUs, KVM's tables and page tables.
 fn overhead_bytes(class: Class, backend: Backend) -> u64 {
-    // A software CPU keeps up to 8 MiB of decoded code, 64 MiB of translated code, and their tables.
-    let vcpu_bytes = if backend == Backend::Soft { 112 << 20 } else { 16 << 20 };
-    (16 << 20) + u64::from(class.vcpu_count()) * vcpu_bytes + class.memory().bytes() / 64
+    // A software CPU keeps up to 64 MiB of translated code, and its tables.
+    let translator_bytes = if backend == Backend::Soft { 96 << 20 } else { 0 };
+    base_overhead_bytes(class) + u64::from(class.vcpu_count()) * translator_bytes
+}
+
+/// The part of [`overhead_bytes`] that is not for translated code. It covers a software CPU's 8 MiB of decoded code.
+pub(super) fn base_overhead_bytes(class: Class) -> u64 {
+    (16 << 20) + u64::from(class.vcpu_count()) * (16 << 20) + class.memory().bytes() / 64
 }
 
 pub(super) fn cgroup_error(error: CgroupError) -> PoolError {
