@@ -388,7 +388,10 @@ impl Membership {
     pub async fn propose_with(&self, key: Option<Uuid>, command: Command) -> Result<CommandResponse, ClusterError> {
         if let Command::AddImage { .. } | Command::Volume { .. } | Command::Pause { .. } | Command::PauseGroup { .. } = command
         {
-            self.wait_for_registration().await;
+            let is_registered = self.wait_for_registration().await;
+            if !is_registered && command.takes_machines() {
+                return Err(ConsensusError::NoQuorum { timeout: self.timing.stretch(REGISTRATION_TIMEOUT) }.into());
+            }
         }
 
         match self.consensus.propose(key.map(Key), command, self.timing.stretch(REQUEST_TIMEOUT)).await? {
@@ -397,16 +400,21 @@ impl Membership {
         }
     }
 
-    /// Waits a few seconds at most until the cluster knows this node's incarnation.
+    /// Waits a few seconds at most until the cluster knows this node's incarnation. Returns whether it does.
     ///
     /// A node serves requests a moment before it has registered. Until then the cluster refuses its files, and gives a paused
     /// machine that it takes to its previous incarnation, which loses the machine at the registration.
-    pub async fn wait_for_registration(&self) {
+    pub async fn wait_for_registration(&self) -> bool {
         let until = Instant::now() + self.timing.stretch(REGISTRATION_TIMEOUT);
         let registered = || self.consensus.stale().nodes.get(&self.node).map(|node| node.incarnation);
-        while registered() != Some(self.capacity.incarnation()) && Instant::now() < until {
+
+        while registered() != Some(self.capacity.incarnation()) {
+            if Instant::now() >= until {
+                return false;
+            }
             tokio::time::sleep(REGISTRATION_POLL_INTERVAL).await;
         }
+        true
     }
 
     /// Creates a join token. `add` returns the command that records the digest of its secret.

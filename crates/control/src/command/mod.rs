@@ -378,6 +378,16 @@ impl Command {
         }
     }
 
+    /// Returns whether the command claims paused machines in order to resume them.
+    #[must_use]
+    pub fn takes_machines(&self) -> bool {
+        match self {
+            Self::Pause { step, .. } => matches!(step, PauseStep::Take),
+            Self::PauseGroup { steps, .. } => steps.iter().any(|(_, _, step)| matches!(step, PauseStep::Take)),
+            _ => false,
+        }
+    }
+
     /// Like [`Self::of_pause_steps`], for steps of histories.
     #[must_use]
     pub fn of_history_steps(node: NodeId, steps: Vec<HistoryStep>) -> Self {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use control::Command;
 use control::state::PauseStep;
+use membership::ClusterError;
 use serde_json::json;
 use tokio::time::sleep;
 use types::MachineId;
@@ -17,6 +18,9 @@ use crate::world::World;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A write usually reaches the leader before the registration, but not always.
 const ROUNDS: usize = 2;
+const RETRIES: usize = 3;
+/// Longer than a write waits for the registration, but short enough for the write to reach the leader afterwards.
+const PARTITION_TIME: Duration = Duration::from_millis(5500);
 
 #[derive(Clone, Copy, Debug)]
 enum Write {
@@ -30,9 +34,17 @@ pub(super) async fn register_before_writing(world: &Arc<World>, host: usize) -> 
     let machines = [world.process(host).run(fork_and_pause).await?, world.process(host).run(fork_and_pause).await?];
 
     let mut failures = Vec::new();
-    for write in [Write::AnnounceImage, Write::TakeMachines(1), Write::TakeMachines(2)].repeat(ROUNDS) {
+    let cases = [
+        (Write::AnnounceImage, Duration::ZERO),
+        (Write::TakeMachines(1), Duration::ZERO),
+        (Write::TakeMachines(2), Duration::ZERO),
+        (Write::TakeMachines(1), PARTITION_TIME),
+        (Write::TakeMachines(2), PARTITION_TIME),
+    ];
+    for (write, partition_time) in cases.repeat(ROUNDS) {
         sleep(SETTLE).await;
         world.process(host).crash();
+        world.hosts.lock()[host].side = !partition_time.is_zero();
         Process::start(world, host).await;
 
         let writing = world.process(host).run(move |process| async move {
@@ -41,8 +53,12 @@ pub(super) async fn register_before_writing(world: &Arc<World>, host: usize) -> 
                 Write::TakeMachines(count) => take(&process, &machines[..count]).await,
             }
         });
-        if let Err(error) = writing.await {
-            failures.push(format!("{write:?}: {error}"));
+        let healing = async {
+            sleep(partition_time).await;
+            world.hosts.lock()[host].side = false;
+        };
+        if let (Err(error), ()) = tokio::join!(writing, healing) {
+            failures.push(format!("{write:?} after a partition of {partition_time:?}: {error}"));
         }
     }
     if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
@@ -66,7 +82,17 @@ async fn take(process: &Process, machines: &[MachineId]) -> Outcome {
     let member = &process.member;
     let before = process.world.process(other_host(&process.world, process.host)).state();
     let steps = machines.iter().map(|id| (*id, before.paused[id].image.clone(), PauseStep::Take)).collect();
-    member.propose(None, Command::of_pause_steps(process.node, steps)).await.map_err(text)?;
+    let command = Command::of_pause_steps(process.node, steps);
+    let key = member.consensus.new_key();
+
+    // A resume retries too.
+    let mut answer = member.propose(Some(key.id()), command.clone()).await;
+    for _ in 0..RETRIES {
+        if matches!(answer, Err(ClusterError::Consensus(_))) {
+            answer = member.propose(Some(key.id()), command.clone()).await;
+        }
+    }
+    answer.map_err(text)?;
 
     while !member.is_registered(&process.state()) {
         sleep(POLL_INTERVAL).await;
