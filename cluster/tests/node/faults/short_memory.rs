@@ -23,7 +23,7 @@ fn real_unused_image_makes_room_for_one_that_is_needed() {
     let (_, remote) = warm(&source, "4096MiB");
 
     let node = Node::start_in(tempfile::tempdir().unwrap(), &[]);
-    for (name, ram) in [("one", "4098MiB"), ("other", "4100MiB")] {
+    for (name, ram) in [("one", "4098MiB"), ("other", "4100MiB"), ("small", "64MiB")] {
         node.json(&["image", "save", &warm(&node, ram).0, name]);
     }
     let mut command = group.command();
@@ -51,13 +51,29 @@ fn real_unused_image_makes_room_for_one_that_is_needed() {
         node.json(&["kill", "--all"]);
     }
 
+    // Nothing is closed for an image or a fork that would not fit anyway.
+    node.json(&["image", "load", "one"]);
+    node.json(&["image", "load", "small"]);
+    node.json(&["fork", "one"]);
+    std::thread::sleep(Duration::from_secs(3));
+    node.json(&["fork", "other", "-n", "2"]);
+    assert!(resident_bytes(&node, "small") > 0);
+
+    let refused = node.cli(&["fork", "other", "-n", "500"]);
+    assert!(refused.err.contains("not enough memory"), "{refused:?}");
+    assert!(resident_bytes(&node, "small") > 0);
+
     // The node must remove its own cgroups, which are below that of the test.
     node.signal(Signal::TERM);
     node.wait();
 }
 
 fn is_resident(node: &Node, name: &str) -> bool {
+    resident_bytes(node, name) >= IMAGE_BYTES
+}
+
+fn resident_bytes(node: &Node, name: &str) -> u64 {
     let listed = node.json(&["image", "ls"]);
-    let mut images = listed["images"].as_array().unwrap().iter();
-    images.any(|image| image["name"] == name && image["own_bytes"].as_u64() >= Some(IMAGE_BYTES))
+    let named = listed["images"].as_array().unwrap().iter().filter(|image| image["name"] == name);
+    named.filter_map(|image| image["own_bytes"].as_u64()).max().unwrap_or(0)
 }

@@ -93,8 +93,9 @@ impl KvmEngine {
         // The pager reads nothing unless all of it fits. That is no failure, so images that jobs are using stay open.
         let needed_bytes = host_image.data_bytes().saturating_sub(host_image.resident_bytes()) + LOW_MEMORY_BYTES;
         let short_bytes = needed_bytes.saturating_sub(vm::host::available_memory().unwrap_or(u64::MAX));
-        if short_bytes > 0 {
-            self.cache.release(short_bytes, IdleTimeouts::all(SHORT_IDLE));
+        let timeouts = IdleTimeouts::all(SHORT_IDLE);
+        if short_bytes > 0 && self.cache.releasable_bytes(timeouts) >= short_bytes {
+            self.cache.release(short_bytes, timeouts);
         }
 
         self.pager.handle().fill((known.tenant.clone(), host_image.digest()));

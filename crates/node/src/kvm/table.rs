@@ -248,6 +248,15 @@ impl Cache {
         self.release_retained(&HashSet::new())
     }
 
+    /// Returns the most bytes that [`Self::release`] could free.
+    pub(super) fn releasable_bytes(&self, timeouts: IdleTimeouts) -> u64 {
+        let mut state = self.state.lock();
+        let unused = Self::unused(&mut state, timeouts);
+
+        let stored = unused.iter().filter_map(|id| state.images.get(id)).filter(|known| known.stored.is_some());
+        stored.filter_map(|known| known.open.as_ref()?.own_bytes().ok()).sum()
+    }
+
     /// Closes stored images that have been unused for at least their timeout, until `bytes` are freed. Returns the bytes freed.
     pub(super) fn release(&self, bytes: u64, timeouts: IdleTimeouts) -> u64 {
         let (mut freed, mut closed) = (0, Vec::new());
