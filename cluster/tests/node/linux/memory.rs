@@ -42,7 +42,8 @@ fn real_machine_over_its_memory_limit_is_killed_and_one_within_it_is_not() {
 
     for greedy in [forked, branched] {
         // On the software CPU, this fits into the worker's cgroup. The machine may end before or after the command does.
-        node.cli(&["exec", &greedy, "dd", "if=/dev/zero", "of=/dev/shm/more", "bs=1M", "count=90"]);
+        let written = node.cli(&["exec", &greedy, "dd", "if=/dev/zero", "of=/dev/shm/more", "bs=1M", "count=90"]);
+        println!("{written:?}");
         in_time("the machine is killed", || node.cli(&["show", &greedy]).out.contains("OOM"));
     }
     assert_eq!(sh(&node, &modest, SUM), kept);

@@ -32,6 +32,8 @@ pub(super) struct Mail {
     pub(super) pages: Option<Result<u64, Failure>>,
     /// The size of the machine's private translated code, according to the worker.
     pub(super) code_bytes: u64,
+    /// The largest value that `code_bytes` has had.
+    pub(super) peak_code_bytes: u64,
     #[cfg(feature = "testing")]
     pub(super) attempted: Option<i32>,
     awaits: Awaited,
@@ -132,6 +134,7 @@ impl Mail {
             }
             FromWorker::CodeBytes(bytes) => {
                 self.code_bytes = bytes;
+                self.peak_code_bytes = self.peak_code_bytes.max(bytes);
                 true
             }
             FromWorker::Ended { reason, detail, console } => {
@@ -234,6 +237,15 @@ mod tests {
         assert!(!mail.take(answer()));
         let built = || FromWorker::Built { took_ns: 1, starts: Vec::new() };
         assert!(mail.take(built()) && !mail.take(built()));
+    }
+
+    #[test]
+    fn peak_of_translated_code_outlasts_the_code() {
+        let mut mail = Mail::default();
+        for bytes in [64 << 20, 0, 1 << 20] {
+            assert!(mail.take(FromWorker::CodeBytes(bytes)));
+        }
+        assert_eq!((mail.code_bytes, mail.peak_code_bytes), (1 << 20, 64 << 20));
     }
 
     #[test]

@@ -107,7 +107,9 @@ impl Jailed {
     /// If the machine has ended.
     pub fn measure(&self) -> std::io::Result<(u64, Duration)> {
         let (private_bytes, cpu) = self.measure_worker()?;
-        Ok((private_bytes + self.code_bytes() + self.last.sole_bytes(), cpu))
+        // A compromised worker may report any number.
+        let code_bytes = self.worker.mail().code_bytes.min(self.worker.overhead_bytes);
+        Ok((private_bytes + code_bytes + self.last.sole_bytes(), cpu))
     }
 
     /// Kills the machine if it exceeds its memory limit.
@@ -125,8 +127,10 @@ impl Jailed {
         let Ok((private_bytes, _)) = self.measure_worker() else { return };
 
         let guest_bytes = limit_bytes + turn.inherited_loose_bytes + turn.lock().released_bytes;
-        // Translated code is not private memory, but its tables are, and they grow with it.
-        let worker_bytes = base_overhead_bytes(self.class()) + self.code_bytes();
+        // Translated code is not private memory, but its tables are. They grow with it, and the heap keeps their memory when the
+        // code is dropped.
+        let table_bytes = self.worker.mail().peak_code_bytes.min(self.worker.overhead_bytes);
+        let worker_bytes = base_overhead_bytes(self.class()) + table_bytes;
         if private_bytes > guest_bytes + worker_bytes {
             let detail = format!(
                 "the machine exceeded its memory limit of {} MiB: it used {} MiB",
@@ -135,11 +139,6 @@ impl Jailed {
             );
             self.worker.kill_with_reason(Ended { reason: Reason::Oom, detail });
         }
-    }
-
-    fn code_bytes(&self) -> u64 {
-        // A compromised worker may report any number.
-        self.worker.mail().code_bytes.min(self.worker.overhead_bytes)
     }
 
     /// A worker that has not run since the last call cannot have grown, so an idle machine costs one system call.
