@@ -125,7 +125,7 @@ pub struct Arguments {
     /// Maximum size of each task's output and, separately, of its kept files; at most 16MiB [default: 1MiB]
     #[arg(long, value_name = "SIZE", value_parser = limits::output_limit)]
     output_limit: Option<u64>,
-    /// Maximum private memory of each machine, which is reserved for it [default: the template's estimated need]
+    /// Maximum private memory of each machine, which is reserved for it [default: no limit, and the template's estimated need is reserved]
     #[arg(long = "memory-limit", alias = "memory", value_name = "SIZE", value_parser = limits::memory)]
     memory: Option<u64>,
     /// CPUs that placement reserves for each machine [default: 0.01]

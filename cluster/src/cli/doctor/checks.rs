@@ -249,9 +249,13 @@ fn cgroups(host: &HostView) -> Item {
     let needed = "cgroups that limit each machine";
     match host.trial.as_ref().map(|trial| &trial.groups) {
         Some(Ok(())) => ok("cgroups", "created and removed a test cgroup", needed),
-        Some(Err(problem)) => {
-            item("cgroups", Status::Warn, format!("no limits per machine: {}", problem.found), needed, &problem.remedy)
-        }
+        Some(Err(problem)) => item(
+            "cgroups",
+            Status::Warn,
+            format!("the kernel does not limit single machines: {}", problem.found),
+            needed,
+            &problem.remedy,
+        ),
         None => item("cgroups", Status::Warn, "not tried", needed, "follow the remedy for kvm"),
     }
 }

@@ -52,7 +52,8 @@ struct Written {
     keep: Vec<Spanned<String>>,
     /// Maximum size of a task's output and, separately, of its kept files, up to `16MiB`; `1MiB` by default.
     output_limit: Option<Spanned<String>>,
-    /// Maximum private memory of each machine; by default the template's estimated need. Also written `memory_limit`.
+    /// Maximum private memory of each machine, which is reserved for it. By default there is no limit, and the template's
+    /// estimated need is reserved. Also written `memory_limit`.
     #[serde(alias = "memory_limit")]
     memory: Option<Spanned<String>>,
     /// CPUs that placement reserves for each machine; 0.01 by default.

@@ -240,7 +240,7 @@ pub struct ExplainQuery {
     /// Number of machines to place; 1 by default.
     #[serde(default = "one")]
     pub count: u64,
-    /// Maximum private memory of each machine, in bytes; by default the image's estimated need.
+    /// Memory to reserve for each machine, in bytes; by default the image's estimated need.
     pub limit_bytes: Option<u64>,
 }
 
