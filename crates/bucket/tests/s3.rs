@@ -271,3 +271,31 @@ fn fuzz_target_accepts_its_seeds_and_their_truncations() {
         (0..=bytes.len()).for_each(|len| bucket::fuzzing::objects(&bytes[..len]));
     }
 }
+
+#[test]
+fn listing_has_the_objects_of_all_pages() {
+    let Some(bed) = Bed::start() else { return };
+    let bucket = bed.bucket(TIMEOUT);
+    let packs = (0..2001).map(|number| format!("packs/default/{number:04}.pack"));
+    // A server may list the directory `t1` before `t1-b`, although its keys sort after those.
+    let entries = (0..1100).map(|number| format!("names/default/templates/t{}{}/entry", number / 2, ["", "-b"][number % 2]));
+
+    // A page has 1,000 objects.
+    let cases: [(&[&str], Vec<String>); 2] = [(&["packs", "packs/default"], packs.collect()), (&["names"], entries.collect())];
+    for (directories, keys) in cases {
+        for (count, key) in (1..).zip(&keys) {
+            bucket.touch_file(key).unwrap();
+            if count != 1000 && count != keys.len() {
+                continue;
+            }
+
+            let mut expected = keys[..count].to_vec();
+            expected.sort();
+            for directory in directories {
+                let mut listed: Vec<_> = bucket.list_files(directory).unwrap().into_iter().map(|object| object.key).collect();
+                listed.sort();
+                assert!(listed == expected, "{} of {count} objects in {directory}", listed.len());
+            }
+        }
+    }
+}
