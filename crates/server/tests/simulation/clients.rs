@@ -25,6 +25,8 @@ use crate::world::KnownMachine;
 
 pub(crate) type Outcome = Result<(), String>;
 
+/// The start of the name of a template that was built. The names of snapshots start differently.
+pub(crate) const BUILT_PREFIX: &str = "t";
 /// Number of machines above which clients kill one instead of forking another, so that their requests collide.
 const MACHINES_MAX: usize = 8;
 pub(crate) const DAY_MS: u64 = 24 * 60 * 60 * 1000;
@@ -125,7 +127,7 @@ impl Process {
     }
 
     pub(crate) async fn build(&self) -> Outcome {
-        let name = self.new_name("t");
+        let name = self.new_name(BUILT_PREFIX);
         self.world.unacknowledged.lock().insert(File::Image(name.clone()));
         let spec = BuildSpec {
             kernel: "kernel".into(),

@@ -19,7 +19,7 @@ use types::{Digest, FullName, MachineId, NodeId, Tenant};
 use uuid::Uuid;
 
 use crate::agent::OUTPUT;
-use crate::clients::{Outcome, admin, text};
+use crate::clients::{BUILT_PREFIX, Outcome, admin, text};
 use crate::engine::new_image;
 use crate::fickle::VolatileDisk;
 use crate::observer::{Bug, TRIM_DURATION_MAX};
@@ -453,9 +453,14 @@ async fn mount_all(process: Arc<Process>) -> Outcome {
     let is_lost = |file: &File| world.lost_copies.lock().contains(file) && world.hosts_with(file).is_empty();
     let lost: Vec<File> = world.acknowledged.lock().keys().filter(|file| is_lost(file)).cloned().collect();
     world.acknowledged.lock().retain(|file, _| !lost.contains(file));
-    if !lost.is_empty() {
+
+    // Only snapshots may be left, and those may have a volume at the same path already.
+    let is_built = |file: &File| matches!(file, File::Image(name) if name.name.as_str().starts_with(BUILT_PREFIX));
+    let has_built_template = world.acknowledged.lock().keys().any(is_built);
+    if !lost.is_empty() || !has_built_template {
         process.build().await?;
     }
+
     let names: Vec<_> = world.volumes.lock().keys().cloned().collect();
     for name in names {
         let digest =
