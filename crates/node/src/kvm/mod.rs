@@ -187,11 +187,11 @@ impl KvmEngine {
         }
     }
 
-    /// Frees spare children and unused images if the host has less than `needed_bytes` available. Returns the available bytes.
+    /// Frees spare children and unused images if the host has less than `needed_bytes` available, unless even all of its memory
+    /// would be too little. Returns the available bytes.
     fn make_room(&self, needed_bytes: u64) -> u64 {
         let available_bytes = vm::host::available_memory().unwrap_or(u64::MAX);
-        let can_never_fit = needed_bytes > vm::host::total_memory();
-        if needed_bytes <= available_bytes || can_never_fit {
+        if needed_bytes <= available_bytes || needed_bytes > vm::host::total_memory() {
             return available_bytes;
         }
 
