@@ -19,8 +19,8 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Allowed growth in a node's open file descriptors, because connections come and go.
 const DESCRIPTOR_SLACK: usize = 40;
-/// File descriptors per pre-built worker: its channel and its pidfd.
-const DESCRIPTORS_PER_WORKER: usize = 2;
+/// File descriptors per pre-built worker: its channel, its pidfd, its userfaultfd, and its block log.
+const DESCRIPTORS_PER_WORKER: usize = 4;
 
 /// Allowed growth in a node's anonymous memory, because the allocator keeps some freed memory.
 const MEMORY_SLACK_KIB: usize = 128 << 10;
@@ -168,7 +168,7 @@ impl Node {
         if self.pid == before.pid {
             let workers = self.processes.len().saturating_sub(before.processes.len());
             let most = before.descriptors + DESCRIPTOR_SLACK + DESCRIPTORS_PER_WORKER * workers;
-            check(self.descriptors > most, format!("{} file descriptors, expected {}", self.descriptors, before.descriptors));
+            check(self.descriptors > most, format!("{} file descriptors, expected at most {most}", self.descriptors));
             let has_grown = self.memory_kib > before.memory_kib + MEMORY_SLACK_KIB;
             check(has_grown, format!("{} KiB of memory, expected {}", self.memory_kib, before.memory_kib));
             let most = before.groups.max(shells + 3);
@@ -230,5 +230,18 @@ mod tests {
         assert_eq!(leaks().await, [""; 0]);
         File::create(data.path().join("image.part")).unwrap();
         assert!(is_only(leaks().await, "1 half-written"));
+    }
+
+    #[test]
+    fn descriptors_of_additional_workers_are_no_leak() {
+        let node = |workers: usize, descriptors| {
+            // The first process is the zygote.
+            let processes = (0..=workers).map(|pid| format!("{pid}:0")).collect();
+            Node { pid: 1, descriptors, interfaces: 0, groups: 0, unfinished: 0, memory_kib: 0, processes }
+        };
+        let before = node(5, 77);
+
+        assert_eq!(node(15, 140).leaks_since(&before, 15), [""; 0]);
+        assert_eq!(node(5, 140).leaks_since(&before, 5), ["140 file descriptors, expected at most 117"]);
     }
 }
