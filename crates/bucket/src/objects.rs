@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt};
+use object_store::{ObjectStore, ObjectStoreExt};
 use rustix::io::Errno;
 use tokio::runtime::Runtime;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -26,8 +26,8 @@ const RATE_MIN: u64 = 256 << 10;
 /// Time by which each listed object extends the deadline of a listing.
 const TIME_PER_LISTED: Duration = Duration::from_millis(2);
 const LISTED_MAX: usize = 1 << 20;
-/// Number of objects in a full page of an S3 listing.
-const PAGE_OBJECTS: usize = 1000;
+/// Sorts before the name of every object that farfork writes.
+const BEFORE_ALL_NAMES: &str = "!";
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Number of times that invalid data is requested before it counts as corrupt.
@@ -158,16 +158,22 @@ impl Objects {
     /// Lists all objects below a directory.
     pub(crate) fn list(&self, directory: &str, timeout: Duration) -> Pending<Vec<Listed>> {
         let prefix = Arc::clone(&self.prefix);
-        let has_pages = self.path_of(directory).is_none();
-        self.start(directory, timeout, move |store, path, deadline| {
+        self.start(directory, timeout, move |store, path, mut deadline| {
             let prefix = Arc::clone(&prefix);
             async move {
-                let objects = list_all(&*store, &path, has_pages, deadline).await?;
-                let relative = objects.into_iter().filter_map(|object| {
-                    let key = object.location.as_ref().strip_prefix(&*prefix)?.to_owned();
-                    Some(Listed { key, len: object.size, modified: object.last_modified.into() })
-                });
-                Ok(relative.collect())
+                // SeaweedFS before 4.13 returns a wrong continuation token unless the request has an offset. Its listing then
+                // skips objects without an error, and a collection would take their data for garbage.
+                let offset = path.clone().join(BEFORE_ALL_NAMES);
+                let mut objects = store.list_with_offset(Some(&path), &offset);
+                let mut listed = Vec::new();
+
+                for _ in 0..=LISTED_MAX {
+                    let Some(object) = within(deadline, &path, objects.try_next()).await? else { return Ok(listed) };
+                    let (key, modified) = (object.location.as_ref().strip_prefix(&*prefix), object.last_modified.into());
+                    listed.extend(key.map(|key| Listed { key: key.to_owned(), len: object.size, modified }));
+                    deadline += TIME_PER_LISTED;
+                }
+                Err(BucketError::TooLarge { limit: LISTED_MAX, what: "objects in one directory" })
             }
         })
     }
@@ -227,35 +233,6 @@ impl Drop for Objects {
 
 fn transfer_time(bytes: u64) -> Duration {
     Duration::from_millis(bytes * 1000 / RATE_MIN)
-}
-
-/// Lists all objects below `path`. Each of them extends the deadline. `has_pages` is false for a local directory.
-///
-/// SeaweedFS 4.09 returns a wrong continuation token, which ends its listings after the first page without an error. A collection
-/// would take the data of the unlisted entries for garbage. So a listing that ends with a full page is continued after its last key.
-async fn list_all(
-    store: &dyn ObjectStore,
-    path: &Path,
-    has_pages: bool,
-    mut deadline: Instant,
-) -> Result<Vec<ObjectMeta>, BucketError> {
-    let mut listed: Vec<ObjectMeta> = Vec::new();
-    let mut objects = store.list(Some(path));
-
-    loop {
-        let known_count = listed.len();
-        while let Some(object) = within(deadline, path, objects.try_next()).await? {
-            if listed.len() == LISTED_MAX {
-                return Err(BucketError::TooLarge { limit: LISTED_MAX, what: "objects in one directory" });
-            }
-            listed.push(object);
-            deadline += TIME_PER_LISTED;
-        }
-
-        let ends_with_full_page = has_pages && listed.len().is_multiple_of(PAGE_OBJECTS);
-        let Some(last) = listed[known_count..].last().filter(|_| ends_with_full_page) else { return Ok(listed) };
-        objects = store.list_with_offset(Some(path), &last.location);
-    }
 }
 
 async fn within<T>(

@@ -272,30 +272,29 @@ fn fuzz_target_accepts_its_seeds_and_their_truncations() {
     }
 }
 
+/// A page has 1,000 objects. A wrong continuation token makes a listing jump to the keys that sort after the directory's own name,
+/// so each directory has keys on both sides of that.
 #[test]
 fn listing_has_the_objects_of_all_pages() {
     let Some(bed) = Bed::start() else { return };
     let bucket = bed.bucket(TIMEOUT);
-    let packs = (0..2001).map(|number| format!("packs/default/{number:04}.pack"));
+
+    let packs = (0..2400_u32).map(|number| format!("packs/default/{}.pack", Digest::of(&number.to_le_bytes())));
     // A server may list the directory `t1` before `t1-b`, although its keys sort after those.
     let entries = (0..1100).map(|number| format!("names/default/templates/t{}{}/entry", number / 2, ["", "-b"][number % 2]));
+    let mut keys: Vec<String> = packs.chain(entries).collect();
+    keys.extend(["packs/team/0.pack", "names/team/templates/t/entry"].map(str::to_owned));
+    keys.sort();
 
-    // A page has 1,000 objects.
-    let cases: [(&[&str], Vec<String>); 2] = [(&["packs", "packs/default"], packs.collect()), (&["names"], entries.collect())];
-    for (directories, keys) in cases {
-        for (count, key) in (1..).zip(&keys) {
-            bucket.touch_file(key).unwrap();
-            if count != 1000 && count != keys.len() {
-                continue;
-            }
+    for key in &keys {
+        bucket.touch_file(key).unwrap();
+    }
 
-            let mut expected = keys[..count].to_vec();
-            expected.sort();
-            for directory in directories {
-                let mut listed: Vec<_> = bucket.list_files(directory).unwrap().into_iter().map(|object| object.key).collect();
-                listed.sort();
-                assert!(listed == expected, "{} of {count} objects in {directory}", listed.len());
-            }
-        }
+    for directory in ["packs", "packs/default", "names", "names/default", "names/team", "names/none"] {
+        let expected: Vec<&String> = keys.iter().filter(|key| key.starts_with(directory)).collect();
+        let mut listed: Vec<String> = bucket.list_files(directory).unwrap().into_iter().map(|object| object.key).collect();
+        listed.sort();
+
+        assert!(listed.iter().eq(expected.iter().copied()), "{} of {} objects in {directory}", listed.len(), expected.len());
     }
 }
