@@ -152,18 +152,16 @@ impl TenantStore {
             .is_some_and(|frame| Head::decode(&frame, image).is_ok_and(|head| head.is_volume()))
     }
 
-    /// Reads those hash pages of an image that are not all zeros and that `is_wanted` accepts, from the local store only.
-    pub(crate) fn pages_of(
-        &self,
-        image: Digest,
-        is_wanted: impl FnMut(Digest) -> bool,
-    ) -> Result<Vec<Arc<HashPage>>, StoreError> {
-        let (pages, lost) = self.read_pages(image, false, is_wanted)?;
-        if lost.is_empty() { Ok(pages) } else { Err(StoreError::Damaged { what: "its manifest is corrupt".to_owned() }) }
+    /// Reads the hash pages of an image that are not all zeros, from the local store only. Returns `None` if a part of the
+    /// manifest cannot be read.
+    pub(crate) fn pages_of(&self, image: Digest) -> Option<Vec<Arc<HashPage>>> {
+        let (pages, lost) = self.read_pages(image, false, |_| true).ok()?;
+        lost.is_empty().then_some(pages)
     }
 
-    /// Like [`Self::pages_of`], but also uses what is in memory, and returns the lost parts of the manifest beside the pages.
-    fn surviving_pages(&self, image: Digest, is_wanted: impl FnMut(Digest) -> bool) -> Result<Pages, StoreError> {
+    /// Like [`Self::pages_of`], but reads only the pages that `is_wanted` accepts, and also uses what is in memory. Returns the
+    /// lost parts of the manifest beside the pages.
+    pub(crate) fn surviving_pages(&self, image: Digest, is_wanted: impl FnMut(Digest) -> bool) -> Result<Pages, StoreError> {
         self.read_pages(image, true, is_wanted)
     }
 
@@ -227,7 +225,7 @@ impl TenantStore {
 }
 
 /// The hash pages of an image, and the digests of the parts of its manifest that could not be read.
-type Pages = (Vec<Arc<HashPage>>, Vec<Digest>);
+pub(crate) type Pages = (Vec<Arc<HashPage>>, Vec<Digest>);
 
 /// A pack to rewrite: its number, its length, and its live records in order.
 type Victim = (u32, u64, Vec<(Location, Key)>);

@@ -69,14 +69,18 @@ impl TenantStore {
         };
         for (digest, owner) in roots {
             add(&mut owners, digest, owner);
-            // The extents of a page that is already shared are shared too, so the page need not be read again.
-            let pages = match self.pages_of(digest, |page| owners.get(&page.into()) != Some(&None)) {
-                Err(StoreError::Damaged { what }) => {
-                    owner.into_iter().for_each(|position| images[position].damage = Some(what.clone()));
-                    continue;
-                }
-                pages => pages?,
-            };
+
+            // The extents of a page that is already shared are shared too, so an intact page need not be read again.
+            let is_known = |page: Digest| owners.get(&page.into()) == Some(&None) && self.blobs.contains(page);
+            // A collection keeps whatever the surviving pages list, so that is no garbage.
+            let (pages, lost) = self.surviving_pages(digest, |page| !is_known(page))?;
+
+            let mut read = pages.iter().map(|page| page.digest()).chain([digest]);
+            let is_intact = lost.is_empty() && read.all(|blob| self.blobs.contains(blob));
+            if let Some(position) = owner.filter(|_| !is_intact) {
+                images[position].damage = Some("its manifest is corrupt".to_owned());
+            }
+
             for page in pages {
                 add(&mut owners, page.digest(), owner);
                 page.data(0).for_each(|(_, extent)| add(&mut owners, extent, owner));

@@ -310,7 +310,7 @@ impl Store {
             }
             // Repairing one image may repair others that share its blobs, so all are examined first.
             let is_intact = |entry: &Entry| {
-                let pages = entry.digest.and_then(|digest| part.pages_of(digest, |_| true).ok());
+                let pages = entry.digest.and_then(|digest| part.pages_of(digest));
                 let is_safe = |extent| part.blobs.contains(extent) || part.is_kept_elsewhere(extent);
                 // An image that is still being fetched lacks extents without being damaged.
                 pages.is_some_and(|pages| {

@@ -270,6 +270,41 @@ fn open_image_keeps_its_extents_although_its_manifest_has_become_corrupt() {
 }
 
 #[test]
+fn data_that_is_kept_for_a_corrupt_manifest_is_not_reported_as_garbage() {
+    let cases = [(true, true), (true, false), (false, true)];
+
+    for ((is_open, is_named), loses_head) in cases.into_iter().flat_map(|case| [(case, true), (case, false)]) {
+        let case = format!("open: {is_open}, named: {is_named}, loses its head: {loses_head}");
+        let root = directory();
+        let store = open(&root);
+        let sample = Sample::new([1, 2, 3]);
+
+        // A page that two names share is not read again for the third.
+        let names = ["a", "b", "c"];
+        for saved in names {
+            sample.save(&store, saved);
+        }
+
+        let image = store.open_image(&name("a")).unwrap();
+        image.manifest().unwrap();
+        let _image = is_open.then_some(image);
+        if !is_named {
+            for removed in names {
+                store.remove(&name(removed)).unwrap();
+            }
+        }
+
+        corrupt(&store, if loses_head { sample.digest } else { sample.first_page() });
+        store.collect(None, Effort::Full).unwrap();
+
+        let usage = store.usage(None).unwrap().remove(0);
+        let damaged = usage.images.iter().filter(|image| image.damage.is_some()).count();
+        assert_eq!((usage.garbage_bytes, damaged), (0, if is_named { 3 } else { 0 }), "{case}");
+        assert_eq!(usage.stored_bytes > 0, is_open || !loses_head, "{case}");
+    }
+}
+
+#[test]
 fn scrub_can_be_stopped_and_only_a_whole_one_is_recorded() {
     let root = directory();
     let store = open(&root);
