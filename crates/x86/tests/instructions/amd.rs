@@ -47,6 +47,8 @@ pub(crate) fn differs(instruction: &Instruction, case: &Case, expected: &Outcome
             Mnemonic::Vmaskmovps | Mnemonic::Vmaskmovpd | Mnemonic::Vpmaskmovd | Mnemonic::Vpmaskmovq => {
                 vectors == [PAGE, PAGE] && prefixes(bytes).contains(&0x67) && found.cr2.wrapping_sub(expected.cr2) == 1 << 32
             }
+            // If both operands of CMPS fault, Zen 5 reports the fault at RSI, and Intel the one at RDI.
+            _ if is_string_comparison(instruction) => have_different_faults(expected, found),
             _ if is_prefetch_of_register(instruction) => vectors == [UNDEFINED, STEP],
             // For an operand that extends into non-canonical space, AMD faults on the first part before checking the rest.
             _ if is_x87(instruction) && matches!(vectors, [PAGE, STACK | PROTECTION]) => {
@@ -67,6 +69,18 @@ fn is_near_branch(instruction: &Instruction) -> bool {
         || instruction.is_loop()
         || instruction.is_loopcc()
         || instruction.mnemonic() == Mnemonic::Ret
+}
+
+fn is_string_comparison(instruction: &Instruction) -> bool {
+    matches!(instruction.code(), Code::Cmpsb_m8_m8 | Code::Cmpsw_m16_m16 | Code::Cmpsd_m32_m32 | Code::Cmpsq_m64_m64)
+}
+
+/// Returns whether both CPUs have stopped at the same instruction, but with different faults of a memory access.
+fn have_different_faults(expected: &Outcome, found: &Outcome) -> bool {
+    let have_faulted = [expected, found].iter().all(|outcome| matches!(outcome.vector, STACK | PROTECTION | PAGE));
+    let is_same_fault = expected.vector == found.vector && (expected.vector != PAGE || expected.cr2 == found.cr2);
+
+    have_faulted && !is_same_fault && expected.rip == found.rip
 }
 
 /// Returns an instruction's prefix bytes.
