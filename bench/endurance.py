@@ -30,8 +30,10 @@ PERIODS = 6
 GROWTH_MAX = 1.1
 RAM_MIB = 192
 HEAP_MIB = 8
-# A node remembers its last 10,000 machines and their events. Jobs of this size fill those histories early in the run.
+# A node remembers its last 10,000 machines, and the events of about 20,000. Jobs of this size fill both early in the run.
 TASKS = 300
+# The stock of pre-built workers follows the largest recent burst of forks, and each worker holds memory and descriptors.
+WORKERS = "pre-built workers"
 # Time for the nodes to free what a round has removed.
 REST_S = 1
 # Like the operations, the control starts a process, touches new memory and computes. Its time follows the speed of the host.
@@ -90,6 +92,7 @@ class Workload:
     def resources(self) -> Sample:
         pids = self.cluster.pids
         return {
+            WORKERS: sum(value for key, value in self.cluster.metrics() if key == 'farfork_shells{state="ready"}'),
             "memory in MiB": host.attributed_bytes(pids) / (1 << 20),
             "descriptors": sum(len(os.listdir(f"/proc/{pid}/fd")) for pid in pids),
             "disk in MiB": disk_bytes(self.cluster.program.directory / "up") / (1 << 20),
@@ -134,7 +137,8 @@ def report(early: list[Sample], late: list[Sample]) -> bool:
     is_steady = True
     for name in early[0]:
         before, after = (statistics.median(sample[name] for sample in samples) for samples in (early, late))
-        has_grown = after > before * GROWTH_MAX
+        # The workers are shown to explain the other values, which include them.
+        has_grown = name != WORKERS and after > before * GROWTH_MAX
         is_steady &= not has_grown
         print(f"| {name} | {before:.2f} | {after:.2f} | {after / before:.3f}x{': TOO HIGH' if has_grown else ''} |")
     return is_steady
