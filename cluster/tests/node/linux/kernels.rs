@@ -2,12 +2,12 @@
 
 use std::os::unix::fs::symlink;
 
-use super::{PYTHON, eval, exec, fork, guests, node, node_with, sh};
+use super::{PYTHON, eval, exec, fork, guests, kernel, node, node_with, sh};
 
 /// The kernel for PVM treats a jump to its entry point as a system call. Any other kernel sends SIGSEGV.
 #[test]
 fn jump_to_the_entry_of_system_calls_gives_no_io_privilege() {
-    let symbols = std::process::Command::new("nm").arg(guests().join("vmlinux")).output().unwrap().stdout;
+    let symbols = std::process::Command::new("nm").arg(kernel()).output().unwrap().stdout;
     let symbols = String::from_utf8(symbols).unwrap();
     let entry = symbols.lines().find_map(|line| line.strip_suffix(" T entry_SYSCALL_64")).unwrap();
     let node = node_with(PYTHON);

@@ -161,10 +161,10 @@ const TEMPLATE_SOURCES: [&str; 7] = [
 /// Returns the cache key: a hash of all inputs of a template, and of the host CPU, whose features the template records.
 fn key(arguments: &[&str], cpu: &str) -> String {
     let mut all = Vec::new();
-    for file in ["vmlinux", "initrd", "base.ext4", "python.ext4"] {
+    let others = ["initrd", "base.ext4", "python.ext4"].map(|file| guests().join(file));
+    for file in [kernel()].iter().chain(&others) {
         // Hash the file's resolved path instead of its contents: the directory name already identifies the file's build inputs.
-        let made =
-            fs::canonicalize(guests().join(file)).unwrap_or_else(|error| panic!("run `make guest` first: {file}: {error}"));
+        let made = fs::canonicalize(file).unwrap_or_else(|error| panic!("run `make guest` first: {}: {error}", file.display()));
         all.extend(made.to_str().unwrap().bytes());
     }
     arguments.iter().for_each(|argument| all.extend(argument.bytes()));
@@ -190,6 +190,11 @@ fn read_all(path: &Path, all: &mut Vec<u8>) {
 
 pub(super) fn guests() -> PathBuf {
     farfork::cli::paths::guests().unwrap()
+}
+
+/// Returns the kernel that templates get on this host. After `make wheel`, that is `vmlinux-pvm` on a PVM host.
+fn kernel() -> PathBuf {
+    rootfs::boot_files::BootFiles::find(&guests(), None, None).expect("run `make guest` first").kernel
 }
 
 /// Returns the archive of a stock Debian. Its path changes with its content.

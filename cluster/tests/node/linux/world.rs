@@ -12,7 +12,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::disks::only_child;
-use super::{GUEST_TIMEOUT, PYTHON, cpu, eval, guests, in_time, kept, provide_with};
+use super::{GUEST_TIMEOUT, PYTHON, cpu, eval, guests, in_time, kept, kernel, provide_with};
 use crate::cluster::stage::Cluster;
 use crate::support::{Node, PROGRAM};
 
@@ -176,7 +176,8 @@ impl World {
         // The user may be unable to reach the checkout and the cache.
         let home = self.home.path();
         link_or_copy(Path::new(PROGRAM), &home.join("farfork"));
-        for file in ["vmlinux", "initrd", "base.ext4"] {
+        link_or_copy(&kernel(), &home.join("vmlinux"));
+        for file in ["initrd", "base.ext4"] {
             link_or_copy(&guests().join(file), &home.join(file));
         }
         give_to_nobody(home);
