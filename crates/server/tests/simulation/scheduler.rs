@@ -42,6 +42,8 @@ pub(crate) fn simulate(seed: u64, scenario: Scenario) -> Report {
     let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
     let (root, file) = (directory.path(), &directory.path().join("report.json"));
     let has_returned = sys::in_new_process(move || {
+        // Each new hash map changes the order of its thread's later ones, so the log's filter is made on another thread.
+        std::thread::spawn(start_log).join().unwrap();
         sys::seed_thread(seed);
         std::fs::write(file, serde_json::to_vec(&run_cluster(seed, scenario, root)).unwrap()).unwrap();
     });
@@ -50,7 +52,6 @@ pub(crate) fn simulate(seed: u64, scenario: Scenario) -> Report {
 }
 
 fn run_cluster(seed: u64, scenario: Scenario, directory: &Path) -> Report {
-    start_log();
     let world = World::new(seed, scenario, directory);
     let driver = Runtime::new(&world);
     let run = match scenario {
