@@ -14,6 +14,7 @@ use types::NodeId;
 use uuid::Uuid;
 
 use crate::paused::record_of;
+use crate::saved::SavedMachine;
 
 /// Timeout for the response of each node.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -33,7 +34,14 @@ impl ReferencesRequest {
     pub(crate) fn respond(&self, local: &LocalNode) -> BTreeSet<Uuid> {
         let mut machines = local.service().machines().all();
         machines.retain(|machine| machine.exit.is_none() && machine.purpose.is_user());
-        machines.iter().flat_map(|machine| bases(&machine.tenant, &machine.history)).filter(|id| self.0.contains(id)).collect()
+        let running = machines.iter().flat_map(|machine| bases(&machine.tenant, &machine.history));
+
+        // A stop saves a machine before it ends it, so the saved machines are listed second.
+        let saved = SavedMachine::unrecorded(local);
+        let records = saved.iter().map(|saved| &saved.record);
+        let saved = records.flat_map(|record| record.history.iter().flat_map(|history| bases(&record.tenant, history)));
+
+        running.chain(saved).filter(|id| self.0.contains(id)).collect()
     }
 }
 
@@ -45,7 +53,7 @@ pub(crate) struct Search {
     pub(crate) failures: Vec<(NodeId, CallError)>,
 }
 
-/// Searches running machines, paused machines and checkpoints for references to these bases.
+/// Searches running, saved and paused machines and checkpoints for references to these bases.
 pub(crate) async fn search(local: &LocalNode, candidates: BTreeSet<Uuid>) -> Result<Search, ClusterError> {
     let mut search = Search { unused: candidates, failures: Vec::new() };
     for _ in 0..ROUNDS {

@@ -221,6 +221,11 @@ mod scripted {
     }
 
     #[test]
+    fn a_machine_that_was_saved_without_a_quorum_keeps_its_bases() {
+        assert_passes(Script::SavedBases);
+    }
+
+    #[test]
     fn volume_follows_its_writer_and_keeps_the_writes_of_others() {
         assert_passes(Script::Volumes);
     }

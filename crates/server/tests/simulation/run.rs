@@ -413,7 +413,7 @@ async fn check_terms(first: Arc<Process>) -> Outcome {
 }
 
 /// Returns the bases of diffs that have both a record and an image.
-fn bases_in(state: &State) -> BTreeSet<Uuid> {
+pub(crate) fn bases_in(state: &State) -> BTreeSet<Uuid> {
     let bases = state.histories.checkpoints.iter().filter(|(_, checkpoint)| checkpoint.is_base());
     let has_image = |id: &Uuid| Membership::template(state, &names::checkpoint(&Tenant::default(), *id)).is_some();
     bases.map(|(id, _)| *id).filter(has_image).collect()

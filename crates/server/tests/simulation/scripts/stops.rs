@@ -8,11 +8,12 @@ use control::Command;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 use types::MachineId;
+use uuid::Uuid;
 
-use super::{SETTLE, expect_refusal, fork, host_of, write, writing_to};
-use crate::clients::{Outcome, text};
+use super::{SETTLE, branch, expect_refusal, fork, host_of, other_host, write, writing_to};
+use crate::clients::{Outcome, admin, text};
 use crate::process::Process;
-use crate::run::{is_healthy, reach};
+use crate::run::{bases_in, is_healthy, reach};
 use crate::world::World;
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(40);
@@ -66,6 +67,52 @@ pub(super) async fn lose_the_quorum(world: &Arc<World>, host: usize) -> Outcome 
         sleep(SETTLE).await;
     }
     write(world, id).await
+}
+
+/// Garbage is collected while only a stopped node's store knows a branch. The base of that branch's diffs must stay.
+pub(super) async fn keep_the_bases(world: &Arc<World>, host: usize) -> Outcome {
+    let other = other_host(world, host);
+    let ([_, child], needed) = branch_with_base(world, host).await?;
+    let (unneeded_machines, unneeded) = branch_with_base(world, other).await?;
+
+    world.event("stop", host, "");
+    world.process(host).run(move |process| stop(process, child, Cut::Before)).await?;
+    world.hosts.lock()[host].side = false;
+
+    // The other base goes only in a collection to which every node has responded.
+    let collect = move |process: Arc<Process>| async move {
+        for id in unneeded_machines {
+            process.kill(id).await?;
+        }
+        while bases_in(&process.state()).contains(&unneeded) {
+            process.collect_garbage(false).await?;
+            sleep(SETTLE).await;
+        }
+
+        let is_kept = bases_in(&process.state()).contains(&needed);
+        if is_kept { Ok(()) } else { Err(format!("the base {needed} of the saved machine {child} was removed")) }
+    };
+    sleep(SETTLE).await;
+    world.process(other).run(collect).await
+}
+
+/// Returns a new machine and its branch, and the base of the branch's diffs.
+async fn branch_with_base(world: &World, host: usize) -> Result<([MachineId; 2], Uuid), String> {
+    let create = move |process: Arc<Process>| async move {
+        let before = bases_in(&process.state());
+        let parent = fork(&process, host, json!({})).await?;
+        let child = branch(&process, parent, host, json!({})).await?;
+
+        // A checkpoint saves the base. It is removed, since it would keep the base too.
+        let checkpoints = &process.services.checkpoints;
+        let checkpoint = checkpoints.checkpoint(&admin(), &child.to_string(), None).await.map_err(text)?;
+        checkpoints.remove_checkpoint(&admin(), &checkpoint.id.to_string()).await.map_err(text)?;
+        sleep(SETTLE).await;
+
+        let base = (&bases_in(&process.state()) - &before).pop_first().ok_or("the branch has no base")?;
+        Ok(([parent, child], base))
+    };
+    world.process(host).run(create).await
 }
 
 /// Checks that a node without a quorum names the machine that it has saved, and does not call it gone.
