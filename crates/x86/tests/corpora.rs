@@ -17,16 +17,17 @@ fn count_and_seed(quick: u64, full: u64) -> (u64, u64) {
 
 #[test]
 fn arbitrary_guest_code_stays_in_guest_memory() {
-    replay_and_mutate("guest_code", guest_code, 10_000);
+    replay_and_mutate("guest_code", guest_code, 10_000, 1_000_000);
 }
 
 #[test]
 fn arbitrary_translated_code_stays_in_guest_memory() {
-    replay_and_mutate("translated_code", translated_code, 2_000);
+    // A round takes about 4 ms.
+    replay_and_mutate("translated_code", translated_code, 2_000, 100_000);
 }
 
 /// `FARFORK_BLESS=1` writes the corpus seeds.
-fn replay_and_mutate(name: &str, target: fn(&[u8]), quick_rounds: u64) {
+fn replay_and_mutate(name: &str, target: fn(&[u8]), quick_rounds: u64, full_rounds: u64) {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus").join(name);
     if std::env::var_os("FARFORK_BLESS").is_some() {
         fs::create_dir_all(&corpus).unwrap();
@@ -36,7 +37,7 @@ fn replay_and_mutate(name: &str, target: fn(&[u8]), quick_rounds: u64) {
     paths.sort();
     let entries: Vec<_> = paths.iter().map(|path| fs::read(path).unwrap()).collect();
     entries.iter().for_each(|entry| target(entry));
-    let (rounds, seed) = count_and_seed(quick_rounds, 1_000_000);
+    let (rounds, seed) = count_and_seed(quick_rounds, full_rounds);
     let mut rng = Rng::with_seed(seed);
     for round in 0..rounds {
         let mut code = if round % 2 == 0 { entries[rng.usize(..entries.len())].clone() } else { vec![0; rng.usize(8..80)] };
