@@ -34,14 +34,14 @@ impl ReferencesRequest {
     pub(crate) fn respond(&self, local: &LocalNode) -> BTreeSet<Uuid> {
         let mut machines = local.service().machines().all();
         machines.retain(|machine| machine.exit.is_none() && machine.purpose.is_user());
-        let running = machines.iter().flat_map(|machine| bases(&machine.tenant, &machine.history));
+        let of_running = machines.iter().flat_map(|machine| bases(&machine.tenant, &machine.history));
 
         // A stop saves a machine before it ends it, so the saved machines are listed second.
         let saved = SavedMachine::unrecorded(local);
         let records = saved.iter().map(|saved| &saved.record);
-        let saved = records.flat_map(|record| record.history.iter().flat_map(|history| bases(&record.tenant, history)));
+        let of_saved = records.flat_map(|record| record.history.iter().flat_map(|history| bases(&record.tenant, history)));
 
-        running.chain(saved).filter(|id| self.0.contains(id)).collect()
+        of_running.chain(of_saved).filter(|id| self.0.contains(id)).collect()
     }
 }
 
