@@ -33,6 +33,8 @@ HEAP_MIB = 8
 # A node remembers its last 10,000 machines, and the events of about 20,000. Jobs of this size fill both early in the run.
 TASKS = 300
 # The stock of pre-built workers follows the largest recent burst of forks, and each worker holds memory and descriptors.
+# Without a limit on a job's parallel tasks, that burst would vary with the speed of the host.
+PARALLEL_TASKS = 30
 WORKERS = "pre-built workers"
 # Time for the nodes to free what a round has removed.
 REST_S = 1
@@ -83,7 +85,7 @@ class Workload:
 
     def run_job(self, seconds: Sample) -> None:
         with timed(seconds, "job"):
-            job = self.cluster.client.submit(TEMPLATE, TASKS, eval="INDEX ** 2")
+            job = self.cluster.client.submit(TEMPLATE, TASKS, eval="INDEX ** 2", max_parallel=PARALLEL_TASKS)
             values = [result.value for result in job.results()]
         if values != [str(task**2) for task in range(TASKS)]:
             raise ProofError(f"job {job.id} has the values {values}")
