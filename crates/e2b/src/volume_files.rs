@@ -124,7 +124,7 @@ async fn mount(
     let mut helper = Helper(Arc::clone(&gateway), caller.clone(), None);
     let (node, id, root) = loop {
         if let Some(writer) = services.volumes.find_volume(volume.id).await?.and_then(|(_, volume)| volume.writer)
-            && let Some(found) = services.locator.find(writer.machine, Some(writer.node)).await?
+            && let Some(found) = services.locator.find_ignoring_saved(writer.machine, Some(writer.node)).await?
             && found.node.is_some()
             && !found.record.terms.labels.contains_key(VOLUME_HELPER_LABEL)
             && let Some(mount) = found.record.terms.volumes.iter().find(|mount| mount.name == name && mount.is_persistent())

@@ -52,8 +52,6 @@ pub(crate) enum HistoryError {
     Contended(MachineId),
     #[error("machine {id} has moved to node {node} meanwhile, so nothing was changed")]
     MovedAway { id: MachineId, node: NodeId },
-    #[error("machine {id} was saved when node {node} stopped, and the cluster has not recorded it yet")]
-    Unrecorded { id: MachineId, node: String },
     #[error("cannot {action} machine {id}: it belongs to {purpose}")]
     Managed { action: &'static str, id: MachineId, purpose: Purpose },
 }
@@ -71,7 +69,7 @@ impl ServiceError for HistoryError {
             Self::LostInMove { .. } | Self::MergeInterrupted => ErrorCode::OutcomeUnknown,
             Self::NoDestination { .. } => ErrorCode::NoPlace,
             Self::NoTerms { .. } | Self::NotGone { .. } | Self::Contended(_) => ErrorCode::Refused,
-            Self::MayStillRun { .. } | Self::Unrecorded { .. } => ErrorCode::Unreachable,
+            Self::MayStillRun { .. } => ErrorCode::Unreachable,
             Self::MovedAway { .. } => ErrorCode::Busy,
             Self::Managed { .. } => ErrorCode::Refused,
         }
@@ -106,7 +104,6 @@ impl ServiceError for HistoryError {
             }
             Self::NotGone { .. } | Self::Contended(_) => "`farfork show ID` prints the machine's state; retry if necessary",
             Self::MovedAway { .. } => "repeat the request",
-            Self::Unrecorded { .. } => "it resumes once that node reaches a quorum; `farfork node ls` shows the nodes",
             Self::Managed { .. } => {
                 "the node ends such a machine when its work is done; to keep its state, use `farfork fork ID`"
             }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use api::Caller;
 use api::client::AGENT_PROTOCOL;
+use api::{Caller, ErrorCode};
 use control::State;
 use control::command::Refusal;
 use control::state::{Handover, HandoverStage, Paused};
@@ -106,6 +106,13 @@ enum Search {
     All,
 }
 
+/// What a search does with a machine that a stop has saved, and that the log does not list yet.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnSaved {
+    Fail,
+    Ignore,
+}
+
 /// Finds machines.
 pub struct Locator {
     local: Arc<LocalNode>,
@@ -135,8 +142,20 @@ impl Locator {
     /// Finds a machine of any tenant, waiting for a pause or resume in progress. `hint` is the node to try first.
     ///
     /// # Errors
-    /// Fails if the machine may be on a node that does not respond, or without a quorum.
+    /// Fails if the machine may be on a node that does not respond, if it is saved but not recorded yet, or without a quorum.
     pub async fn find(&self, id: MachineId, hint: Option<NodeId>) -> Result<Option<Found>, OperationError> {
+        self.search(id, hint, OnSaved::Fail).await
+    }
+
+    /// Like [`Self::find`], but returns `None` for a machine that is saved and not recorded yet.
+    ///
+    /// # Errors
+    /// Fails if the machine may be on a node that does not respond, or without a quorum.
+    pub async fn find_ignoring_saved(&self, id: MachineId, hint: Option<NodeId>) -> Result<Option<Found>, OperationError> {
+        self.search(id, hint, OnSaved::Ignore).await
+    }
+
+    async fn search(&self, id: MachineId, hint: Option<NodeId>, on_saved: OnSaved) -> Result<Option<Found>, OperationError> {
         let (member, began) = (self.local.member()?, Instant::now());
         let (mut is_paused, mut was_missed) = (false, false);
         loop {
@@ -149,7 +168,7 @@ impl Locator {
             drop(lock);
             // If the machine is paused, do not search other nodes, so that unresponsive nodes do not block access to it.
             let is_searched = !is_paused && !member.consensus.stale().paused.contains_key(&id);
-            let elsewhere = if is_searched { self.find_elsewhere(id, hint).await } else { Ok(None) };
+            let elsewhere = if is_searched { self.find_elsewhere(id, hint, on_saved).await } else { Ok(None) };
             if let Ok(Some(found)) = elsewhere {
                 return Ok(Some(found));
             }
@@ -169,9 +188,19 @@ impl Locator {
         }
     }
 
-    async fn find_elsewhere(&self, id: MachineId, hint: Option<NodeId>) -> Result<Option<Found>, OperationError> {
+    async fn find_elsewhere(
+        &self,
+        id: MachineId,
+        hint: Option<NodeId>,
+        on_saved: OnSaved,
+    ) -> Result<Option<Found>, OperationError> {
         let (member, short) = (self.local.member()?, ShortId::from(*id.as_uuid()));
-        let (mut unasked, mut last_error) = (member.others(), None);
+        let mut unasked = member.others();
+        let mut last_error = match on_saved {
+            OnSaved::Fail => self.check_not_saved(&self.local.caller(), &id.to_string()).err(),
+            OnSaved::Ignore => None,
+        };
+
         for step in [Search::Likely, Search::Listed, Search::All] {
             let wanted = match step {
                 Search::Likely => Vec::from_iter(hint.or_else(|| member.likely_node(&short))),
@@ -181,6 +210,9 @@ impl Locator {
             let ask = |node| async move { (node, self.describe_on(node, id).await) };
             let mut answers: FuturesUnordered<_> = unasked.extract_if(.., |node| wanted.contains(node)).map(ask).collect();
             while let Some((node, answer)) = answers.next().await {
+                if on_saved == OnSaved::Ignore && answer.as_ref().is_err_and(reports_saved_machine) {
+                    continue;
+                }
                 let Some(record) = answer.map_err(|error| last_error = Some(error)).unwrap_or_default().pop() else { continue };
                 member.remember_location(&short, node);
                 return Ok(Some(Found { record, node: Some(node) }));
@@ -339,10 +371,14 @@ impl Locator {
         // A search that overlaps a move may find the machine on both nodes, or on neither.
         for _ in 0..SEARCH_RETRIES {
             let is_here = || self.local.service().machines().id_of(given, caller.tenant()).is_ok();
-            let is_unclear = matches!(found, Err(OperationError::Cluster(ClusterError::AmbiguousMachine { .. })))
-                || matches!(found, Ok(None) | Err(OperationError::Cluster(ClusterError::MachineUnreachable { .. })))
-                    && self.last_handover(given).is_some()
-                    && !is_here();
+            let is_unclear = match &found {
+                Err(OperationError::Cluster(ClusterError::AmbiguousMachine { .. })) => true,
+                Ok(None)
+                | Err(OperationError::Cluster(
+                    ClusterError::MachineUnreachable { .. } | ClusterError::MachineUnrecorded { .. },
+                )) => self.last_handover(given).is_some() && !is_here(),
+                _ => false,
+            };
             if !is_unclear || !self.wait_for_move(given).await {
                 break;
             }
@@ -421,11 +457,16 @@ impl Locator {
                 return Ok(Location::Paused(id));
             }
         }
+
+        // A saved machine is in the log before its note is removed, so the notes are read first.
+        let not_saved = self.check_not_saved(caller, given);
         let searched = member.others();
         let otherwise = match member.locate(given, caller).await {
             Ok(Some(node)) => return Ok(Location::Node(node)),
             Ok(None) => Ok(Location::Nowhere),
-            Err(silent @ ClusterError::MachineUnreachable { .. }) => Err(silent.into()),
+            Err(error @ (ClusterError::MachineUnreachable { .. } | ClusterError::MachineUnrecorded { .. })) => {
+                Err(error.into())
+            }
             Err(error) => return Err(error.into()),
         };
         if let Some(id) = self.find_paused(caller, given).await? {
@@ -439,12 +480,28 @@ impl Locator {
             return Ok(Location::Node(node));
         }
 
-        // A saved machine will run again, so a client must not take it for gone.
-        let is_meant = |id: &MachineId| ShortId::parse(given).is_ok_and(|short| short.matches(id.as_uuid()));
-        match self.saved_here(caller).into_iter().find(is_meant) {
-            Some(id) => Err(HistoryError::Unrecorded { id, node: member.name().to_string() }.into()),
-            None => otherwise,
-        }
+        not_saved.and(otherwise)
+    }
+
+    /// Keeps a saved machine from being reported as unknown. It will run again, so a client must not take it for gone.
+    ///
+    /// # Errors
+    /// Fails if a stop has saved the caller's machine on this node, and the log does not list it yet.
+    pub fn check_not_saved(&self, caller: &Caller, given: &str) -> Result<(), OperationError> {
+        let Ok(short) = ShortId::parse(given) else { return Ok(()) };
+        let candidates = match short.full() {
+            Some(id) => Vec::from_iter(SavedMachine::find_unrecorded(&self.local, MachineId::from_uuid(id))),
+            None => SavedMachine::unrecorded(&self.local),
+        };
+
+        // A machine may have been resumed before its note could be removed.
+        let is_running = |id: MachineId| self.local.machine(id).is_ok_and(|machine| machine.is_live());
+        let is_meant =
+            |record: &Record| short.matches(record.id.as_uuid()) && caller.sees(&record.tenant) && !is_running(record.id);
+        let Some(record) = candidates.into_iter().map(|saved| saved.record).find(is_meant) else { return Ok(()) };
+
+        let node = self.local.member()?.name().to_string();
+        Err(ClusterError::MachineUnrecorded { given: record.id.to_string(), node }.into())
     }
 
     /// Returns the caller's machines that a stop has saved on this node, and that the log does not list yet.
@@ -510,11 +567,28 @@ impl Locator {
         }
     }
 
+    /// Resolves an ID or ID suffix among the caller's paused machines.
+    ///
+    /// # Errors
+    /// Fails if it matches none of them, or several, or a machine that is saved but not recorded yet.
+    pub async fn paused_id_of(&self, caller: &Caller, given: &str) -> Result<MachineId, OperationError> {
+        if let Some(id) = self.find_paused(caller, given).await? {
+            return Ok(id);
+        }
+
+        match self.search_machine(caller, given, false).await {
+            // Its node has recorded it meanwhile.
+            Err(OperationError::Cluster(ClusterError::Paused(id))) => Ok(id),
+            Err(saved @ OperationError::Cluster(ClusterError::MachineUnrecorded { .. })) => Err(saved),
+            _ => Err(NodeError::UnknownMachine { id: format!("{given} that is paused") }.into()),
+        }
+    }
+
     /// Finds a caller's paused machine by its ID or short ID. Without a quorum, uses the local replica.
     ///
     /// # Errors
     /// Fails if several machines match.
-    pub async fn find_paused(&self, caller: &Caller, given: &str) -> Result<Option<MachineId>, OperationError> {
+    pub(crate) async fn find_paused(&self, caller: &Caller, given: &str) -> Result<Option<MachineId>, OperationError> {
         let (Ok(member), Ok(short)) = (self.local.member(), ShortId::parse(given)) else { return Ok(None) };
         let state = member.read().await.unwrap_or_else(|_| member.consensus.stale());
         let found = paused_matching(&state, &short).filter(|(_, paused)| caller.sees(&paused.image.tenant));
@@ -525,6 +599,11 @@ impl Locator {
         }
         Ok(ids.first().copied())
     }
+}
+
+/// Returns whether another node has responded to a lookup with the error of [`Locator::check_not_saved`].
+fn reports_saved_machine(error: &OperationError) -> bool {
+    matches!(error, OperationError::Elsewhere(_)) && error.api_code() == ErrorCode::Unreachable
 }
 
 fn paused_matching<'a>(state: &'a State, short: &'a ShortId) -> impl Iterator<Item = (&'a MachineId, &'a Arc<Paused>)> {

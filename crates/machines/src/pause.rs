@@ -646,7 +646,11 @@ impl Pauses {
         match request {
             MachineRequest::Describe(id) => {
                 self.locator.wait_for_move(&id.to_string()).await;
-                Ok(machines.known(id).iter().filter(|machine| runs(machine)).map(Machine::record).collect())
+                let running = machines.known(id).filter(runs);
+                if running.is_none() {
+                    self.locator.check_not_saved(&self.local.caller(), &id.to_string())?;
+                }
+                Ok(running.iter().map(Machine::record).collect())
             }
             MachineRequest::List(tenant) => {
                 Ok(self.locator.find_here(tenant.as_ref())?.into_iter().map(|found| found.record).collect())

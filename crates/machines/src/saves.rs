@@ -269,6 +269,7 @@ impl Saves {
         Ok(())
     }
 
+    /// Its searches ignore saved machines: both nodes of a move may have saved this one, and must not wait for each other.
     async fn verdict(&self, saved: &SavedMachine) -> Result<Verdict, OperationError> {
         let id = saved.record.id;
         let state = self.local.member()?.read().await?;
@@ -280,7 +281,7 @@ impl Saves {
             match self.end_move(saved, &state).await? {
                 Some(HandoverStage::Cancelled) => {}
                 Some(HandoverStage::Settled) => return Ok(Verdict::Obsolete),
-                _ if self.locator.find(id, None).await?.is_some() => return Ok(Verdict::Obsolete),
+                _ if self.locator.find_ignoring_saved(id, None).await?.is_some() => return Ok(Verdict::Obsolete),
                 _ => return Ok(Verdict::Superseded),
             }
         }
@@ -294,7 +295,7 @@ impl Saves {
                 return Err(HistoryError::MayStillRun { id, node: name_of(&state, restore.to) }.into());
             }
         }
-        Ok(if self.locator.find(id, None).await?.is_some() { Verdict::Superseded } else { Verdict::Continue })
+        Ok(if self.locator.find_ignoring_saved(id, None).await?.is_some() { Verdict::Superseded } else { Verdict::Continue })
     }
 
     /// Cancels the move that a saved machine was in, unless its destination has taken it. Returns the move's last stage, or

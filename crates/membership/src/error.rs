@@ -36,6 +36,8 @@ pub enum ClusterError {
     AmbiguousMachine { given: String, count: usize },
     #[error("machine {given} may be on {node}, which does not respond; no other node has it")]
     MachineUnreachable { given: String, node: String },
+    #[error("machine {given} was saved when node {node} stopped, and the cluster has not recorded it yet")]
+    MachineUnrecorded { given: String, node: String },
     #[error("machine {given} not found: it was lost, because {cause}")]
     MachineLost { given: String, cause: String },
     #[error("node {0} is the only voter")]
@@ -83,7 +85,9 @@ impl ClusterError {
             Self::Sealed => ErrorCode::AuthoritySealed,
             Self::NoRandomness => ErrorCode::Host,
             Self::NoPlace { .. } | Self::ImageLost => ErrorCode::NoPlace,
-            Self::NodeUnreachable { .. } | Self::MachineUnreachable { .. } => ErrorCode::Unreachable,
+            Self::NodeUnreachable { .. } | Self::MachineUnreachable { .. } | Self::MachineUnrecorded { .. } => {
+                ErrorCode::Unreachable
+            }
             Self::NoAnswer { .. } => ErrorCode::NoAnswer,
             Self::AmbiguousMachine { .. } => ErrorCode::AmbiguousId,
             Self::MachineLost { .. } => ErrorCode::UnknownMachine,
@@ -117,6 +121,7 @@ impl ClusterError {
             }
             Self::AmbiguousMachine { .. } => "give more digits from the end of the ID",
             Self::MachineUnreachable { .. } => "retry when that node responds again; `farfork node ls` shows its state",
+            Self::MachineUnrecorded { .. } => "it resumes once that node reaches a quorum; `farfork node ls` shows the nodes",
             Self::MachineLost { .. } => {
                 "if its node has saved it in a stop, it resumes when that node is back; if it has a checkpoint, `farfork rollback` \
                  restores it; otherwise fork a new one"

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use api::Caller;
+use api::{Caller, ErrorCode};
 use control::state::Life;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -13,6 +13,7 @@ use node::machine_id::was_created_on;
 use tokio::time::{Instant, timeout_at};
 use types::{MachineId, NodeId};
 
+use crate::peers::CallError;
 use crate::placing::name_of;
 use crate::{ClusterError, Membership, peers};
 
@@ -50,8 +51,8 @@ impl Membership {
     /// Finds which other node has the caller's machine. Returns `None` if no node that is not lost has it.
     ///
     /// # Errors
-    /// [`ClusterError::AmbiguousMachine`] if several nodes have a match, and [`ClusterError::MachineUnreachable`] if none has
-    /// and a node has not responded.
+    /// [`ClusterError::AmbiguousMachine`] if several nodes have a match. If none has, [`ClusterError::MachineUnrecorded`] if a
+    /// node has saved the machine in a stop, and [`ClusterError::MachineUnreachable`] if a node has not responded.
     pub async fn locate(&self, machine: &str, caller: &Caller) -> Result<Option<NodeId>, ClusterError> {
         // Fewer than eight digits may well match on several nodes.
         let Some((short, digits)) = ShortId::parse(machine).ok().and_then(|short| Some((short.clone(), short.last_digits()?)))
@@ -63,9 +64,11 @@ impl Membership {
         if found.is_none() {
             let (mut listed, others) = (self.listed_nodes(digits).await, self.others());
             listed.retain(|node| others.contains(node));
-            found = match self.locate_among(listed, machine, caller, TIMEOUT).await? {
-                None => self.locate_among(others, machine, caller, TIMEOUT).await?,
-                found => found,
+            found = match self.locate_among(listed, machine, caller, TIMEOUT).await {
+                Ok(None) | Err(ClusterError::MachineUnrecorded { .. }) => {
+                    self.locate_among(others, machine, caller, TIMEOUT).await?
+                }
+                found => found?,
             };
         }
         Ok(found.inspect(|node| self.remember_location(&short, *node)))
@@ -82,7 +85,13 @@ impl Membership {
         let lookup = |node| async move { (node, self.call(node, call, Duration::MAX).await) };
         let mut lookups: FuturesUnordered<_> = silent.iter().copied().map(lookup).collect();
         let (mut found, mut deadline) = (Vec::new(), Instant::now() + self.timing.stretch(timeout));
+        let mut saved_on = None;
         while let Ok(Some((node, response))) = timeout_at(deadline, lookups.next()).await {
+            // A node that responds gives this code only for a saved machine. That is no match: a move may have copied it.
+            if matches!(&response, Err(CallError::Remote { error, .. }) if error.is_one_of(&[ErrorCode::Unreachable])) {
+                saved_on = Some(node);
+            }
+
             match response.map_or_else(|error| error.status(), |()| Some(StatusCode::OK)) {
                 Some(StatusCode::OK | StatusCode::CONFLICT) => {
                     found.push(node);
@@ -96,13 +105,13 @@ impl Membership {
         }
         silent.retain(|node| !self.has_stopped_empty(*node));
         let given = || format!("{machine:.64}");
-        match (found.as_slice(), silent.first()) {
-            ([], None) => Ok(None),
-            ([], Some(node)) => {
-                Err(ClusterError::MachineUnreachable { given: given(), node: name_of(&self.consensus.stale(), *node) })
-            }
-            ([node], _) => Ok(Some(*node)),
-            (several, _) => Err(ClusterError::AmbiguousMachine { given: given(), count: several.len() }),
+        let name = |node: NodeId| name_of(&self.consensus.stale(), node);
+        match (found.as_slice(), saved_on, silent.first()) {
+            ([], Some(node), _) => Err(ClusterError::MachineUnrecorded { given: given(), node: name(node) }),
+            ([], None, Some(node)) => Err(ClusterError::MachineUnreachable { given: given(), node: name(*node) }),
+            ([], None, None) => Ok(None),
+            ([node], ..) => Ok(Some(*node)),
+            (several, ..) => Err(ClusterError::AmbiguousMachine { given: given(), count: several.len() }),
         }
     }
 }

@@ -48,11 +48,19 @@ pub(crate) async fn discarding_unread(request: Request) -> Request {
 pub(crate) async fn to_machines_node(Shared(app): Shared<App>, mut request: Request, next: Next) -> Result<Response, ApiError> {
     let machine = request.uri().path().strip_prefix("/v1/machines/").and_then(|rest| rest.split('/').next());
     // Any node resumes a paused machine.
-    let machine = machine.filter(|id| {
-        *id != "kill" && !request.uri().path().ends_with("/resume") && request.extensions().get::<Forwarded>().is_none()
-    });
+    let machine = machine.filter(|id| *id != "kill" && !request.uri().path().ends_with("/resume"));
     let Some(machine) = machine.map(str::to_owned) else { return Ok(next.run(request).await) };
     let caller = request.extensions().get::<Caller>().expect("the connection adds the caller to each request").clone();
+
+    if request.extensions().get::<Forwarded>().is_some() {
+        let response = next.run(request).await;
+        // A stop saves a machine before it ends it, so this check comes second.
+        if response.status() == StatusCode::NOT_FOUND {
+            app.services().locator.check_not_saved(&caller, &machine)?;
+        }
+        return Ok(response);
+    }
+
     let is_kill = request.method() == Method::DELETE;
     match app.services().locator.node_of_machine(&caller, &machine, is_kill).await? {
         // These requests may last long, and end with their client.

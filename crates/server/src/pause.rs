@@ -59,8 +59,7 @@ pub(crate) async fn resume(
     PathText(given): PathText,
     JsonBody(request): JsonBody<ResumeRequest>,
 ) -> Result<Json<Resumed>, ApiError> {
-    let id = app.services().locator.find_paused(&caller, &given).await?;
-    let id = id.ok_or_else(|| NodeError::UnknownMachine { id: format!("{given} that is paused") })?;
+    let id = app.services().locator.paused_id_of(&caller, &given).await?;
     let node = app.services().pauses.resume(id, &request).await?.node.ok_or_else(ApiError::internal)?;
     Ok(Json(Resumed { id, node }))
 }

@@ -56,6 +56,13 @@ impl SavedMachine {
         all
     }
 
+    /// Looks up a saved machine of a node's present cluster.
+    #[must_use]
+    pub fn find_unrecorded(local: &LocalNode, id: MachineId) -> Option<Self> {
+        let member = local.member().ok()?;
+        Self::find(local.store(), id).filter(|saved| saved.authority == member.authority_digest())
+    }
+
     /// Returns whether a name in the store is the image of a saved machine.
     #[must_use]
     pub fn owns(store: &Store, name: &FullName) -> bool {

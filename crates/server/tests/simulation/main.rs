@@ -226,6 +226,11 @@ mod scripted {
     }
 
     #[test]
+    fn no_node_calls_a_machine_unknown_that_was_saved_without_a_quorum() {
+        assert_passes(Script::SavedLookups);
+    }
+
+    #[test]
     fn volume_follows_its_writer_and_keeps_the_writes_of_others() {
         assert_passes(Script::Volumes);
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::ErrorCode;
 use api::wire::{Lifecycle, MachinesAnswer};
 use control::Command;
 use serde_json::{Value, json};
@@ -94,6 +95,46 @@ pub(super) async fn keep_the_bases(world: &Arc<World>, host: usize) -> Outcome {
     };
     sleep(SETTLE).await;
     world.process(other).run(collect).await
+}
+
+/// A node responds again, but has not recorded its saved machine yet. No node may call that machine unknown, or a client would
+/// take it for gone.
+pub(super) async fn know_the_saved_machine(world: &Arc<World>, host: usize) -> Outcome {
+    let id =
+        world.process(host).run(move |process| async move { fork(&process, host, json!({ "name": "work" })).await }).await?;
+
+    world.event("stop", host, "");
+    world.process(host).run(move |process| stop(process, id, Cut::Before)).await?;
+    world.hosts.lock()[host].side = false;
+    reach(world, "the node is back", |process| async move { is_healthy(&process).await }).await?;
+    sleep(SETTLE).await;
+
+    for process in world.processes() {
+        process.run(move |process| check_requests(process, id)).await?;
+    }
+
+    world.process(host).crash();
+    Process::start(world, host).await;
+    reach(world, "the machine continues", |process| async move { process.show("work").await.map(drop) }).await
+}
+
+/// Checks that each way to find a machine reports that it is saved.
+async fn check_requests(process: Arc<Process>, id: MachineId) -> Outcome {
+    let path = format!("/v1/machines/{id}");
+    let found = process.services.locator.find(id, None).await;
+    let outcomes = [
+        ("show by ID", process.get::<Value>(&path).await.map(drop)),
+        ("show by name", process.show("work").await.map(drop)),
+        ("pause", process.post::<Value>(&format!("{path}/pause"), json!({})).await.map(drop)),
+        ("resume", process.post::<Value>(&format!("{path}/resume"), json!({})).await.map(drop)),
+        ("branch", process.post::<Value>(&format!("{path}/branch"), json!({})).await.map(drop)),
+        ("kill", process.post::<Value>("/v1/machines/kill", json!({ "ids": [id] })).await.map(drop)),
+        ("the gateway's lookup", found.map(drop).map_err(|error| format!("{}: {error}", error.api_code().as_str()))),
+    ];
+
+    let is_expected = |error: &String| error.contains(ErrorCode::Unreachable.as_str()) && error.contains("was saved");
+    let wrong: Vec<_> = outcomes.iter().filter(|(_, outcome)| !outcome.as_ref().is_err_and(is_expected)).collect();
+    if wrong.is_empty() { Ok(()) } else { Err(format!("host {} does not report the saved machine: {wrong:?}", process.host)) }
 }
 
 /// Returns a new machine and its branch, and the base of the branch's diffs.
