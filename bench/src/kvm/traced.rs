@@ -65,9 +65,14 @@ impl Strace {
         Ok(strace)
     }
 
+    /// Returns the traced calls so far. Each line begins with the ID of its thread.
+    fn text(&self) -> Result<String> {
+        Ok(fs::read_to_string(self.output.path())?)
+    }
+
     /// Returns the number of traced calls so far that contain all these texts.
     fn count(&self, texts: &[&str]) -> Result<usize> {
-        Ok(fs::read_to_string(self.output.path())?.lines().filter(|line| texts.iter().all(|text| line.contains(text))).count())
+        Ok(self.text()?.lines().filter(|line| texts.iter().all(|text| line.contains(text))).count())
     }
 }
 
@@ -86,19 +91,37 @@ fn zygote_of(node: u32) -> Result<u32> {
     Ok(procfs::process::all_processes()?.flatten().find(is_zygote).context("the node has no zygote")?.pid.cast_unsigned())
 }
 
+/// Returns the ID of the thread that checks the node's firewall table every two seconds.
+fn table_checker_of(node: u32) -> Result<i32> {
+    let mut tasks = procfs::process::Process::new(node.cast_signed())?.tasks()?.flatten();
+    let checker = tasks.find(|task| task.stat().is_ok_and(|stat| stat.comm == "nat"));
+    Ok(checker.context("the node has no thread that checks its table")?.tid)
+}
+
+/// Counts the programs in a trace, except those of the thread `checker`. That writes once to the pipe of each `nft` that it runs.
+fn count_programs(trace: &str, checker: i32) -> usize {
+    let prefix = format!("{checker} ");
+    let is_check = |line: &&str| line.starts_with(&prefix) && line.contains("write(") && line.contains("<pipe:");
+
+    let all = trace.lines().filter(|line| line.contains("execve") && line.contains(" = 0")).count();
+    all.saturating_sub(trace.lines().filter(is_check).count())
+}
+
 /// Measures row K4: the steps of a fork with an allow list that take host-wide locks.
 pub(super) fn locks(report: &mut Report, bed: &Bed<'_>, node: &mut Daemon) -> Result<()> {
     announce("K4: forks with an allow list");
     let (pid, egress) = (node.pid()?, json!({"allow": ["203.0.113.1"], "deny": ["0.0.0.0/0"]}));
     let request = json!({"from": {"template": TEMPLATE}, "network": true, "terms": {"egress": egress}}).to_string();
     let strace = Strace::attach(&[pid, zygote_of(pid)?], &["-e", "trace=execve,write"])?;
-    // The node's check of its table, every two seconds, may fall into a sample.
-    let (programs, joins) = (|| strace.count(&["execve", " = 0"]), || strace.count(&["write(", "/cgroup.procs>"]));
+    let checker = table_checker_of(pid)?;
+    let programs = || Ok::<_, anyhow::Error>(count_programs(&strace.text()?, checker));
+    let joins = || strace.count(&["write(", "/cgroup.procs>"]);
+
     let mut counts: [Vec<f64>; 3] = Default::default();
     for round in 0..=bed.rounds {
         let (before, interfaces) = ([programs()?, joins()?], fs::read_to_string(format!("/proc/{pid}/net/dev"))?);
         let child = node.request("POST", "/v1/forks", &request)?["children"][0].take();
-        let started = programs()? - before[0];
+        let started = programs()?.saturating_sub(before[0]);
         let address: Ipv4Addr = child["address"].as_str().context("the child has no address")?.parse()?;
         let tap = format!("ff{:08x}", u32::from(address));
         let chain = bed.host.command("nft").args(["list", "chain", "ip", "farfork_0a5a0000", &tap]).output()?;
@@ -169,4 +192,22 @@ pub(super) fn slow_store(report: &mut Report, bed: &Bed<'_>, node: &mut Daemon) 
         report.add(row);
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn programs_of_the_periodic_check_are_not_counted() {
+        let run_by = |thread: i32| {
+            format!(
+                "393   execve(\"/usr/sbin/nft\", [\"nft\"], 0x7ffd5c38d648) = 0\n\
+                 {thread}   write(45<pipe:[3035]>, \"list tables ip\", 15) = 15\n"
+            )
+        };
+
+        assert_eq!(count_programs(&run_by(334).repeat(2), 334), 0);
+        assert_eq!(count_programs(&(run_by(334) + &run_by(3340)), 334), 1);
+    }
 }
