@@ -304,7 +304,7 @@ soak: setup setup-lint setup-deploy setup-sdks guest sandboxes wheel ## run all 
 	cargo xtask host --linux 6.1 --minutes 120 -- xtask/host/first-steps.sh "$${CARGO_TARGET_DIR:-target}/debug/farfork" \
 		"$${FARFORK_CACHE:-$${XDG_CACHE_HOME:-$$HOME/.cache}/farfork}/guest/current" soft 12
 	cargo build --quiet --package farfork --package farfork-bench --features farfork/bench
-	@# Row K5 has no budget, and QEMU often deadlocks its guest (docs/design/overview.md).
+	@# Row K5 has no budget, and its guest often hangs in QEMU (docs/design/overview.md).
 	cargo xtask host -- "$${CARGO_TARGET_DIR:-target}/debug/bench" kvm --cpu kvm --quick --budgets --rows K1,K2,K3,K4
 	@if [ -n "$(TERMINAL_BENCH)" ]; then $(MAKE) --no-print-directory terminal-bench; else echo "SKIPPED Terminal-Bench: TERMINAL_BENCH is not set"; fi
 

@@ -98,7 +98,8 @@ fn table_checker_of(node: u32) -> Result<i32> {
     Ok(checker.context("the node has no thread that checks its table")?.tid)
 }
 
-/// Counts the programs in a trace, except those of the thread `checker`. That writes once to the pipe of each `nft` that it runs.
+/// Counts the programs that a trace shows starting, except those of the thread `checker`. Those are counted by their input:
+/// the thread writes once to the pipe of each `nft` that it runs.
 fn count_programs(trace: &str, checker: i32) -> usize {
     let prefix = format!("{checker} ");
     let is_check = |line: &&str| line.starts_with(&prefix) && line.contains("write(") && line.contains("<pipe:");

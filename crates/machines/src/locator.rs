@@ -106,7 +106,7 @@ enum Search {
     All,
 }
 
-/// What a search does with a machine that a stop has saved, and that the log does not list yet.
+/// The policy of a search for a machine that was saved in a shutdown, and is not in the log yet.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OnSaved {
     Fail,
