@@ -1,7 +1,7 @@
 """Opens a page once in Chromium, then branches into ten machines that each click a different button on the loaded page.
 
 mmdebstrap --variant=minbase --include=chromium,python3-websocket bookworm browser.tar
-farfork template build browser --rootfs browser.tar --memory 1GiB \\
+farfork template build browser --rootfs browser.tar --ram 1GiB \\
     --main 'python3 /usr/lib/farfork/main.py json websocket urllib.request'
 python3 browser.py
 """

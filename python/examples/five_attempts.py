@@ -1,6 +1,6 @@
 """Tries five fixes for a failing test, each in its own branch, and merges the one that passes.
 
-farfork template build py --rootfs python --memory 192MiB
+farfork template build py --rootfs python --ram 192MiB
 python3 five_attempts.py
 """
 

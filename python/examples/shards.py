@@ -1,6 +1,6 @@
 """Runs a test suite in 100 shards. The repository is copied and imported once, and each shard runs in its own machine.
 
-farfork template build py --rootfs python --memory 192MiB --main 'python3 /usr/lib/farfork/main.py'
+farfork template build py --rootfs python --ram 192MiB --main 'python3 /usr/lib/farfork/main.py'
 python3 shards.py [DIRECTORY WITH UNITTEST TESTS]
 """
 

@@ -1,6 +1,6 @@
 """A beam search over the decisions of a running program that has no support for searching or backtracking.
 
-farfork template build py --rootfs python --memory 192MiB --main 'python3 /usr/lib/farfork/main.py'
+farfork template build py --rootfs python --ram 192MiB --main 'python3 /usr/lib/farfork/main.py'
 python3 tree_search.py
 """
 
