@@ -40,6 +40,9 @@ fn malformed(text: &str, mut error: toml::de::Error, may_quote: fn(&str) -> bool
     if let Some(unknown) = message.strip_prefix("unknown field `") {
         let (name, known) = unknown.split_once("`, ").unwrap_or((unknown, ""));
         let parent = within.map(|within| within.strip_suffix(name).unwrap_or(&within).trim_end_matches('.').to_owned());
+
+        // TOML allows an empty key, which would leave the message without a field.
+        let name = if name.is_empty() { "\"\"" } else { name };
         let field = parent.filter(|parent| !parent.is_empty()).map_or(name.to_owned(), |parent| format!("{parent}.{name}"));
         return wrong(field, format!("unknown field; {known}"));
     }

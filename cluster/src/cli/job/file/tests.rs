@@ -158,6 +158,8 @@ fn errors_name_file_line_and_field() {
         ("keep = [\n\"/a\",\n\"b\"]", 3, "keep", "not an absolute path"),
         ("template = \"../x\"", 1, "template", ""),
         ("name = \"a\"\nname = \"b\"", 2, "name", "duplicate key"),
+        ("\"\" = 1", 1, "\"\"", "unknown field"),
+        ("\n[\"\"]", 2, "\"\"", "unknown field"),
         ("name = \"a\"\nretries = ", 2, "retries", ""),
         ("name = \"a\nretries = 2", 1, "name", ""),
         ("name = first", 1, "name", "a string must be quoted"),
