@@ -86,9 +86,11 @@ pub(crate) async fn kill(
     Extension(caller): Extension<Caller>,
     Extension(sandbox): Extension<Sandbox>,
 ) -> Result<StatusCode, Refusal> {
-    if sandbox.node.is_some() || gateway.services.pauses.kill_paused(&caller, &sandbox.id()).await?.is_none() {
-        gateway.services.machines.kill(&caller, false, KillRequest { ids: vec![sandbox.id()], all: false }).await?;
-    }
+    let machines = &gateway.services.machines;
+    match sandbox.node {
+        Some(_) => machines.kill(&caller, false, KillRequest { ids: vec![sandbox.id()], all: false }).await?,
+        None => machines.kill_paused(&caller, sandbox.record.id).await?,
+    };
     Ok(StatusCode::NO_CONTENT)
 }
 

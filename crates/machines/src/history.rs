@@ -173,7 +173,7 @@ impl Histories {
     /// Finds a caller's running or ended machine on any node. Returns its record, with its history, and the node.
     pub(crate) async fn find_with_history(&self, caller: &Caller, given: &str) -> Result<(Record, NodeId), OperationError> {
         let (given, tenant) = (self.locator.names().resolve(caller, given).await?, caller.tenant().cloned());
-        let Some(node) = self.locator.node_of_machine(caller, &given, false).await? else {
+        let Some(node) = self.locator.node_of_machine(caller, &given).await? else {
             let id = self.locator.machine_of(caller, &given)?;
             let reading = self.local.host().run_read_only(move |service| service.machines().full_record(id));
             return Ok((reading.await?, self.local.id()));

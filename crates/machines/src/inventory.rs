@@ -36,6 +36,8 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 const LOCATE_CONCURRENCY: usize = 16;
 /// Timeout for other nodes to kill machines.
 const KILL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Number of times that a kill searches for a machine which pauses and resumes keep taking elsewhere.
+const KILL_ATTEMPTS: usize = 5;
 /// Time for which a request waits for a new lifetime to reach the machine's checkpoints, and the delay between attempts.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -256,22 +258,7 @@ impl Machines {
             self.local.host().run_read_only(move |service| Ok(ids.into_iter().partition(|id| is_remote(service, id)))).await?;
         let located = futures_util::stream::iter(away).map(async |id| {
             self.locator.wait_for_move(&id).await;
-            let killing = async {
-                match self.locator.locate_or_paused(member, caller, &id).await.map_err(|error| error.of(id.clone()))? {
-                    Location::Node(node) => {
-                        let call = peers::kill(&KillRequest { ids: vec![id.clone()], all: false }).by(caller);
-                        member.call(node, &call, KILL_TIMEOUT).await.map(Some).map_err(|error| failure_of(error, id.clone()))
-                    }
-                    Location::Paused(_) => {
-                        let killed = self.pauses.kill_paused(caller, &id).await.map_err(|error| error.of(id.clone()))?;
-                        Ok(killed.map(|id| KillAnswer { killed: vec![id], failures: Vec::new() }))
-                    }
-                    Location::Nowhere => {
-                        self.locator.loss_of(caller, &id).await.map_or(Ok(None), |loss| Err(loss.of(id.clone())))
-                    }
-                }
-            };
-            let outcome: Result<Option<KillAnswer>, Failure> = killing.await;
+            let outcome = self.kill_elsewhere(member, caller, &id).await;
             (id, outcome)
         });
         let outcomes: Vec<_> = located.buffer_unordered(LOCATE_CONCURRENCY).collect().await;
@@ -296,6 +283,38 @@ impl Machines {
             Some(first) if answer.killed.is_empty() => Err(OperationError::Elsewhere(Box::new(first.clone()))),
             _ => Ok(answer),
         }
+    }
+
+    /// Kills a machine that is paused or on another node. Returns `None` if it is neither.
+    async fn kill_elsewhere(&self, member: &Membership, caller: &Caller, id: &str) -> Result<Option<KillAnswer>, Failure> {
+        let failed = |error: OperationError| error.of(id.to_owned());
+
+        for _ in 0..KILL_ATTEMPTS {
+            match self.locator.locate_or_paused(member, caller, id).await.map_err(failed)? {
+                Location::Node(node) => {
+                    let call = peers::kill(&KillRequest { ids: vec![id.to_owned()], all: false }).by(caller);
+                    match member.call(node, &call, KILL_TIMEOUT).await {
+                        // A pause has finished since the search.
+                        Err(CallError::Remote { error, .. }) if error.is_one_of(&[ErrorCode::UnknownMachine]) => {}
+                        answer => return answer.map(Some).map_err(|error| failure_of(error, id.to_owned())),
+                    }
+                }
+                Location::Paused(paused) => {
+                    if self.pauses.kill_if_paused(paused).await.map_err(failed)? {
+                        return Ok(Some(KillAnswer { killed: vec![paused], failures: Vec::new() }));
+                    }
+
+                    // A resume has come first. The search covers only the other nodes.
+                    if self.is_running_locally(paused) {
+                        return Ok(None);
+                    }
+                }
+                Location::Nowhere => return self.locator.loss_of(caller, id).await.map_or(Ok(None), |loss| Err(failed(loss))),
+            }
+        }
+
+        let message = format!("machine {id} keeps being paused and resumed, so it was not killed");
+        Err(failed(OperationError::new(ErrorCode::Busy, message, "repeat the request")))
     }
 
     async fn kill_here(&self, caller: &Caller, request: KillRequest) -> Result<KillAnswer, OperationError> {
@@ -498,11 +517,25 @@ impl Machines {
     /// # Errors
     /// [`OperationError`] if the caller has no such machine, or it has already ended.
     pub async fn kill_local_or_paused(&self, caller: &Caller, given: String) -> Result<KillAnswer, OperationError> {
-        let is_local = self.local.service().machines().id_of(&given, caller.tenant()).is_ok();
-        if !is_local && let Some(killed) = self.pauses.kill_paused(caller, &given).await? {
-            return Ok(KillAnswer { killed: vec![killed], failures: Vec::new() });
+        // A pause records the machine before it ends it here, so the paused machines are searched second.
+        let killed = self.kill(caller, true, KillRequest { ids: vec![given.clone()], all: false }).await;
+        let is_unknown = killed.as_ref().is_err_and(|error| error.api_code() == ErrorCode::UnknownMachine);
+
+        if is_unknown && let Some(id) = self.locator.find_paused(caller, &given).await? {
+            return self.kill_paused(caller, id).await;
         }
-        self.kill(caller, true, KillRequest { ids: vec![given], all: false }).await
+        killed
+    }
+
+    /// Kills a machine of the caller that was found paused, even if it has been resumed since.
+    ///
+    /// # Errors
+    /// [`OperationError`] if the machine has ended, or cannot be removed.
+    pub async fn kill_paused(&self, caller: &Caller, id: MachineId) -> Result<KillAnswer, OperationError> {
+        if self.pauses.kill_if_paused(id).await? {
+            return Ok(KillAnswer { killed: vec![id], failures: Vec::new() });
+        }
+        self.kill(caller, false, KillRequest { ids: vec![id.to_string()], all: false }).await
     }
 
     /// Runs commands in a probe guest, for benchmarks.

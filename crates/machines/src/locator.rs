@@ -361,13 +361,13 @@ impl Locator {
     }
 
     /// Returns the other node that has the machine with this ID or ID suffix, or `None` if this node handles the request. This
-    /// node handles its own machines, unknown machines, and requests to kill a paused machine (`is_kill`).
+    /// node handles its own machines, and unknown ones.
     ///
     /// # Errors
-    /// [`ClusterError::Paused`] for any other request about a paused machine; other errors if the search fails.
-    pub async fn node_of_machine(&self, caller: &Caller, given: &str, is_kill: bool) -> Result<Option<NodeId>, OperationError> {
+    /// [`ClusterError::Paused`] if the machine is paused; other errors if the search fails.
+    pub async fn node_of_machine(&self, caller: &Caller, given: &str) -> Result<Option<NodeId>, OperationError> {
         self.wait_for_move(given).await;
-        let mut found = self.search_machine(caller, given, is_kill).await;
+        let mut found = self.search_machine(caller, given).await;
         // A search that overlaps a move may find the machine on both nodes, or on neither.
         for _ in 0..SEARCH_RETRIES {
             let is_here = || self.local.service().machines().id_of(given, caller.tenant()).is_ok();
@@ -383,7 +383,7 @@ impl Locator {
                 break;
             }
             tokio::time::sleep(MOVE_POLL_INTERVAL * 10).await;
-            found = self.search_machine(caller, given, is_kill).await;
+            found = self.search_machine(caller, given).await;
         }
         found
     }
@@ -421,7 +421,7 @@ impl Locator {
         }
     }
 
-    async fn search_machine(&self, caller: &Caller, given: &str, is_kill: bool) -> Result<Option<NodeId>, OperationError> {
+    async fn search_machine(&self, caller: &Caller, given: &str) -> Result<Option<NodeId>, OperationError> {
         let Ok(member) = self.local.member() else { return Ok(None) };
         let (looked_up, tenant) = (given.to_owned(), caller.tenant().cloned());
         let is_local = self.local.host().run_read_only(move |service| {
@@ -433,8 +433,8 @@ impl Locator {
         }
         match self.locate_or_paused(member, caller, given).await? {
             Location::Node(node) => Ok(Some(node)),
-            Location::Paused(id) if !is_kill => Err(ClusterError::Paused(id).into()),
-            Location::Paused(_) | Location::Nowhere => Ok(None),
+            Location::Paused(id) => Err(ClusterError::Paused(id).into()),
+            Location::Nowhere => Ok(None),
         }
     }
 
@@ -447,9 +447,8 @@ impl Locator {
     ) -> Result<Location, OperationError> {
         let short = ShortId::parse(given).ok().filter(|short| short.last_digits().is_some());
         let is_paused = |short: ShortId| paused_matching(&member.consensus.stale(), &short).next().is_some();
-        if short.is_some_and(is_paused)
-            && let Some(id) = self.find_paused(caller, given).await?
-        {
+        let was_paused = short.is_some_and(is_paused);
+        if was_paused && let Some(id) = self.find_paused(caller, given).await? {
             // It may already run on a node that has taken it.
             let state = member.consensus.stale();
             if member.consensus.leader().is_some() && state.paused.get(&id).is_some_and(|paused| state.taker(paused).is_none())
@@ -473,8 +472,10 @@ impl Locator {
             return Ok(Location::Paused(id));
         }
 
-        // That read has updated the replica, which may have lacked a node that has just joined or returned.
-        if member.others().iter().any(|node| !searched.contains(node))
+        // That read has updated the replica, which may have lacked a node that has just joined or returned. Or a resume
+        // has finished between the search and the read.
+        let has_new_node = member.others().iter().any(|node| !searched.contains(node));
+        if (has_new_node || was_paused)
             && let Some(node) = member.locate(given, caller).await?
         {
             return Ok(Location::Node(node));
@@ -560,7 +561,7 @@ impl Locator {
 
         // The search waits for the lock.
         drop(guard);
-        match Box::pin(self.node_of_machine(&self.local.caller(), &id.to_string(), false)).await? {
+        match Box::pin(self.node_of_machine(&self.local.caller(), &id.to_string())).await? {
             Some(node) => Err(HistoryError::MovedAway { id, node }.into()),
             None if self.local.machine(id).is_ok() => Err(HistoryError::Contended(id).into()),
             None => Err(unknown.into()),
@@ -576,7 +577,7 @@ impl Locator {
             return Ok(id);
         }
 
-        match self.search_machine(caller, given, false).await {
+        match self.search_machine(caller, given).await {
             // Its node has recorded it meanwhile.
             Err(OperationError::Cluster(ClusterError::Paused(id))) => Ok(id),
             Err(saved @ OperationError::Cluster(ClusterError::MachineUnrecorded { .. })) => Err(saved),

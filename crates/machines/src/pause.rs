@@ -19,6 +19,7 @@ use api::{Caller, ErrorCode};
 use catalog::{Hold, Scope};
 use control::State;
 use control::catalog::{Catalog, NamedImage, names};
+use control::command::Refusal;
 use control::place::{Availability, Headroom};
 use control::state::{ImageKey, Life, PauseStep, Paused, Resources};
 use membership::background::run_to_completion;
@@ -39,6 +40,7 @@ use storage::saved::SavedMachine;
 use storage::volumes::Volumes;
 use tenants::quotas::Quotas;
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 use types::{MachineId, NodeId, Reason};
 use uuid::Uuid;
 
@@ -55,6 +57,8 @@ use crate::{POLL_INTERVAL, batch};
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a node to list the machines that it is resuming.
 const LIST_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for which a kill waits for another node to finish a pause or a resume of the machine.
+const TAKEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for which a request waits for its pause to begin. It ends before the request's own timeout.
 const TURN_TIMEOUT: Duration = TRANSFER_TIMEOUT.saturating_sub(Duration::from_secs(10));
 /// Number of machines that a node pauses concurrently, per two cores. Other machines that are due to be paused keep running until their turn.
@@ -262,14 +266,37 @@ impl Pauses {
         spread
     }
 
-    /// Kills a caller's paused machine. Returns `None` if there is no such machine.
+    /// Kills a paused machine, after any resume in progress. Returns `false` if it is no longer paused: it may then be running
+    /// on any node.
     ///
     /// # Errors
-    /// Fails if several machines match, or if the removal is refused or not committed.
-    pub async fn kill_paused(&self, caller: &Caller, given: &str) -> Result<Option<MachineId>, OperationError> {
-        let Some(id) = self.locator.find_paused(caller, given).await? else { return Ok(None) };
+    /// Fails if the removal is refused or not committed.
+    pub(crate) async fn kill_if_paused(&self, id: MachineId) -> Result<bool, OperationError> {
+        let deadline = Instant::now() + TAKEN_TIMEOUT;
+
+        loop {
+            match self.remove_paused(id).await {
+                Err(OperationError::Cluster(ClusterError::Refused(Refusal::NotPaused(_)))) => return Ok(false),
+                Err(OperationError::Cluster(ClusterError::Refused(Refusal::Taken { .. }))) if Instant::now() < deadline => {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+                removed => return removed.map(|()| true),
+            }
+        }
+    }
+
+    /// Removes a paused machine and its files, unless another node has taken it.
+    async fn remove_paused(&self, id: MachineId) -> Result<(), OperationError> {
+        let member = self.local.member()?;
         let _guard = self.local.lock_machine(id).await;
-        let paused = entry(&*self.local.member()?.read().await?, id)?;
+        let state = member.read().await?;
+        let paused = entry(&state, id)?;
+
+        // The log would refuse the removal too, but only after the bucket has recorded it.
+        if let Some(node) = state.taker(&paused).filter(|node| *node != member.node()) {
+            return Err(ClusterError::from(Refusal::Taken { machine: id, node }).into());
+        }
+
         self.bucket.kill_in_bucket(id, &paused.image).await?;
         self.paused.commit_step(id, &paused.image, PauseStep::Remove).await?;
         self.release_copies(id, &paused);
@@ -279,7 +306,7 @@ impl Pauses {
                 ..event("machine.ended", Lifecycle::Ended, &record)
             });
         }
-        Ok(Some(id))
+        Ok(())
     }
 
     /// Pauses machines whose lifetime has expired, until the runtime shuts down.

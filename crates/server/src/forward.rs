@@ -12,7 +12,8 @@ use futures_util::{StreamExt, stream};
 use http_body_util::BodyExt;
 use hyper::upgrade::OnUpgrade;
 use membership::forward::{Forwarded, Lane};
-use types::NodeId;
+use membership::{ClusterError, OperationError};
+use types::{MachineId, NodeId};
 
 use super::app::App;
 use super::audit_log::ClientGone;
@@ -22,6 +23,10 @@ use super::upgrade::relay_upgrade;
 
 /// Time for which the rest of a refused upload is read.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Marks a request whose machine was paused when it was looked up. A resume may have finished since.
+#[derive(Clone, Copy)]
+pub(crate) struct FoundPaused(pub(crate) MachineId);
 
 /// An upload whose unread rest is discarded. Closing the connection instead would keep its sender from reading the refusal.
 struct Upload(BodyDataStream);
@@ -61,8 +66,16 @@ pub(crate) async fn to_machines_node(Shared(app): Shared<App>, mut request: Requ
         return Ok(response);
     }
 
-    let is_kill = request.method() == Method::DELETE;
-    match app.services().locator.node_of_machine(&caller, &machine, is_kill).await? {
+    let node = match app.services().locator.node_of_machine(&caller, &machine).await {
+        // Any node kills a paused machine.
+        Err(OperationError::Cluster(ClusterError::Paused(id))) if request.method() == Method::DELETE => {
+            request.extensions_mut().insert(FoundPaused(id));
+            None
+        }
+        found => found?,
+    };
+
+    match node {
         // These requests may last long, and end with their client.
         Some(node)
             if ["/exec", "/eval", "/files", "/terminal", "/branch"].iter().any(|end| request.uri().path().ends_with(end)) =>

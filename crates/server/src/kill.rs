@@ -10,6 +10,7 @@ use super::app::App;
 use super::audit_log::AuditSubject;
 use super::error::ApiError;
 use super::extract::{JsonBody, PathText};
+use super::forward::FoundPaused;
 
 /// Kills a machine
 #[utoipa::path(
@@ -25,11 +26,17 @@ use super::extract::{JsonBody, PathText};
 pub(crate) async fn kill_one(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
+    found_paused: Option<Extension<FoundPaused>>,
     PathText(id): PathText,
 ) -> Result<Json<KillAnswer>, ApiError> {
     // Only local and paused machines reach this handler: middleware forwards requests about another node's machine to that
     // node.
-    Ok(Json(app.services().machines.kill_local_or_paused(&caller, id).await?))
+    let machines = &app.services().machines;
+    let answer = match found_paused {
+        Some(Extension(FoundPaused(id))) => machines.kill_paused(&caller, id).await?,
+        None => machines.kill_local_or_paused(&caller, id).await?,
+    };
+    Ok(Json(answer))
 }
 
 /// Kills several machines, or all of them

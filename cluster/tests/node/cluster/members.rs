@@ -44,6 +44,7 @@ fn machines_of_a_lost_or_restarted_node_end_with_a_reason() {
         let refused = node.cli(&[command, &of_leader[28..]]);
         assert!(refused.err.contains("was lost, because node node-0 has stopped"), "{command}: {refused:?}");
     }
+    node.http("DELETE", &format!("/v1/machines/{of_leader}"), b"").refused(404, "UNKNOWN_MACHINE");
     let absent = node.cli(&["rm", "--force", "absent"]);
     assert!(absent.code == Some(0) && absent.err.contains("node node-0 is down"), "{absent:?}");
 

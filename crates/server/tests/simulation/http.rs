@@ -18,6 +18,10 @@ impl Process {
         self.send(Method::POST, path, Body::from(body.to_string())).await
     }
 
+    pub(crate) async fn delete<T: DeserializeOwned>(&self, path: &str) -> Result<T, String> {
+        self.send(Method::DELETE, path, Body::empty()).await
+    }
+
     /// The error has the status and the body of the response.
     async fn send<T: DeserializeOwned>(&self, method: Method, path: &str, body: Body) -> Result<T, String> {
         let request = Request::builder().method(method).uri(path).header(header::CONTENT_TYPE, "application/json");

@@ -191,6 +191,11 @@ mod scripted {
     }
 
     #[test]
+    fn a_kill_succeeds_during_a_pause_or_a_resume() {
+        assert_passes(Script::Kills);
+    }
+
+    #[test]
     fn a_restarted_node_registers_before_it_writes() {
         assert_passes(Script::Restarts);
     }

@@ -201,13 +201,7 @@ async fn fork(process: Arc<Process>, template: &str, on: Option<String>) -> Resu
 
 async fn find(process: Arc<Process>, ids: Vec<String>) -> Outcome {
     for id in ids {
-        process
-            .services
-            .locator
-            .node_of_machine(&admin(), &id, false)
-            .await
-            .map_err(text)?
-            .ok_or(format!("{id} is not found"))?;
+        process.services.locator.node_of_machine(&admin(), &id).await.map_err(text)?.ok_or(format!("{id} is not found"))?;
     }
     Ok(())
 }

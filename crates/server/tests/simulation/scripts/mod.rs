@@ -7,6 +7,7 @@ mod broadcasts;
 pub(crate) mod capacity;
 mod groups;
 mod keys;
+mod kills;
 mod machines;
 mod recovery;
 mod replicas;
@@ -56,6 +57,7 @@ pub(crate) enum Script {
     Replicas,
     Restarts,
     Broadcasts,
+    Kills,
     Volumes,
     Groups,
     GroupFaults,
@@ -95,6 +97,7 @@ pub(crate) async fn run(world: Arc<World>, script: Script) -> Outcome {
             Script::Replicas => replicas::catch_up_before_refusing(&world).await,
             Script::Restarts => restarts::register_before_writing(&world, host).await,
             Script::Broadcasts => broadcasts::overlap_moves(&world, host).await,
+            Script::Kills => kills::overlap_pauses_and_resumes(&world, host).await,
             Script::Groups => groups::stay_together(&world, host).await,
             Script::GroupFaults => groups::survive_faults(&world).await,
             Script::Recovery => recovery::lose_the_majority(&world).await,
