@@ -36,7 +36,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 const LOCATE_CONCURRENCY: usize = 16;
 /// Timeout for other nodes to kill machines.
 const KILL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Number of times that a kill searches for a machine which pauses and resumes keep taking elsewhere.
+/// Number of times that a kill searches for its machine, which a pause or a resume may take away after each search.
 const KILL_ATTEMPTS: usize = 5;
 /// Time for which a request waits for a new lifetime to reach the machine's checkpoints, and the delay between attempts.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -264,7 +264,7 @@ impl Machines {
         let outcomes: Vec<_> = located.buffer_unordered(LOCATE_CONCURRENCY).collect().await;
         let mut answer = KillAnswer { killed: Vec::new(), failures: Vec::new() };
         // Machines that no node has are passed to this node, which reports them as not found.
-        let mut rest = here;
+        let mut rest = here.clone();
         for (id, outcome) in outcomes {
             match outcome {
                 Ok(Some(there)) => extend(&mut answer, there),
@@ -273,7 +273,7 @@ impl Machines {
             }
         }
         if !rest.is_empty() {
-            match self.kill_here(caller, KillRequest { ids: rest, all: false }).await {
+            match self.kill_here_or_follow(member, caller, rest, &here).await {
                 Ok(here) => extend(&mut answer, here),
                 Err(error) if answer.killed.is_empty() && answer.failures.is_empty() => return Err(error),
                 Err(error) => answer.failures.push(error.of("the others".to_owned())),
@@ -282,6 +282,33 @@ impl Machines {
         match answer.failures.first() {
             Some(first) if answer.killed.is_empty() => Err(OperationError::Elsewhere(Box::new(first.clone()))),
             _ => Ok(answer),
+        }
+    }
+
+    /// Kills machines on this node. If a pause has taken away one that was `seen_here`, searches again for all that have failed.
+    async fn kill_here_or_follow(
+        &self,
+        member: &Membership,
+        caller: &Caller,
+        ids: Vec<String>,
+        seen_here: &[String],
+    ) -> Result<KillAnswer, OperationError> {
+        let first = self.kill_here(caller, KillRequest { ids: ids.clone(), all: false }).await;
+        let failed = match &first {
+            Ok(answer) => answer.failures.iter().map(|failure| failure.id.clone()).collect(),
+            Err(_) => ids,
+        };
+
+        let is_absent = |id: &String| self.local.service().machines().id_of(id, caller.tenant()).is_err();
+        if !failed.iter().any(|id| is_absent(id) && seen_here.contains(id)) {
+            return first;
+        }
+
+        let second = Box::pin(self.kill_everywhere(member, caller, KillRequest { ids: failed, all: false })).await;
+        match (first, second) {
+            (Ok(first), Ok(second)) => Ok(KillAnswer { killed: [first.killed, second.killed].concat(), ..second }),
+            (Ok(first), Err(_)) => Ok(first),
+            (Err(_), second) => second,
         }
     }
 
