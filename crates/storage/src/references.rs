@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use api::wire::History;
 use control::State;
+use control::catalog::names;
 use futures_util::future::join_all;
 use membership::peers::{Call, CallError, Message};
-use membership::{ClusterError, LocalNode};
+use membership::{ClusterError, LocalNode, Membership};
 use node::history::bases;
 use serde::{Deserialize, Serialize};
 use types::NodeId;
@@ -89,8 +90,12 @@ pub(crate) async fn search(local: &LocalNode, candidates: BTreeSet<Uuid>) -> Res
 /// Removes the bases that paused machines and checkpoints refer to. A record that cannot be read may refer to any.
 fn remove_listed(state: &State, unused: &mut BTreeSet<Uuid>) {
     let paused = state.paused.values().map(|paused| (&paused.image.tenant, record_of(paused).ok().map(|of| of.history)));
-    let checkpoints = state.histories.checkpoints.values().filter(|checkpoint| !checkpoint.is_base());
-    let checkpoints = checkpoints.map(|of| (&of.tenant, serde_json::from_str::<Option<History>>(of.history.expose()).ok()));
+
+    // A checkpoint's image is in the log before its record. A record without one was rewritten while the checkpoint was removed.
+    let records = state.histories.checkpoints.iter().filter(|(_, of)| !of.is_base());
+    let usable = records.filter(|(id, of)| Membership::template(state, &names::checkpoint(&of.tenant, **id)).is_some());
+    let checkpoints = usable.map(|(_, of)| (&of.tenant, serde_json::from_str::<Option<History>>(of.history.expose()).ok()));
+
     for (tenant, history) in paused.chain(checkpoints) {
         match history {
             _ if unused.is_empty() => return,

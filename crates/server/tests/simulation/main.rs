@@ -196,6 +196,11 @@ mod scripted {
     }
 
     #[test]
+    fn a_checkpoint_without_an_image_keeps_no_base() {
+        assert_passes(Script::StaleRecord);
+    }
+
+    #[test]
     fn a_restarted_node_registers_before_it_writes() {
         assert_passes(Script::Restarts);
     }

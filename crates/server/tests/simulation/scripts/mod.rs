@@ -3,6 +3,7 @@
 //! The network loses nothing unless a script says so, so every refusal is definite and must have changed nothing.
 
 mod backups;
+mod bases;
 mod broadcasts;
 pub(crate) mod capacity;
 mod groups;
@@ -44,6 +45,7 @@ pub(crate) enum Script {
     Recovery,
     Stops,
     SavedBases,
+    StaleRecord,
     SavedLookups,
     Overtaking,
     FullMemory,
@@ -93,6 +95,7 @@ pub(crate) async fn run(world: Arc<World>, script: Script) -> Outcome {
             Script::Backup => world.process(0).run(backups::back_up_and_restore).await,
             Script::Stops => stops::lose_the_quorum(&world, host).await,
             Script::SavedBases => stops::keep_the_bases(&world, host).await,
+            Script::StaleRecord => world.process(host).run(bases::ignore_a_record_without_an_image).await,
             Script::SavedLookups => stops::know_the_saved_machine(&world, host).await,
             Script::Replicas => replicas::catch_up_before_refusing(&world).await,
             Script::Restarts => restarts::register_before_writing(&world, host).await,
