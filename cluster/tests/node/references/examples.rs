@@ -21,7 +21,7 @@ const fn shown(operation: &'static str, commands: &'static [&'static str]) -> Ex
 pub(super) const SETUP: [&str; 3] = [
     "farfork cluster init --name node-1 --advertise 127.0.0.1:7117",
     "farfork node --listen 127.0.0.1:7117 &",
-    "farfork template build base --memory 64MiB",
+    "farfork template build base --ram 64MiB",
 ];
 
 /// Shell function that the examples use to send requests.
