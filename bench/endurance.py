@@ -2,7 +2,7 @@
 
 usage: PYTHONPATH=python:bench python3 bench/endurance.py --farfork PROGRAM
 
-Each round removes all that it has made. The run has six periods, and the medians of the last may exceed those of the second by
+Each round removes all that it has made. The run has six periods, and the means of the last may exceed those of the second by
 at most 10 %. The first period is left out, since caches fill in it. Exits with 1 if a value has grown more.
 """
 
@@ -35,9 +35,18 @@ TASKS = 300
 # The stock of pre-built workers follows the largest recent burst of forks, and each worker holds memory and descriptors.
 # Without a limit on a job's parallel tasks, that burst would vary with the speed of the host.
 PARALLEL_TASKS = 30
-WORKERS = "pre-built workers"
-# Time for the nodes to free what a round has removed.
+# Rounds start at this interval, unless they take longer. At full speed, the size of the logs and of the garbage in the store
+# would vary with the speed of the host.
+ROUND_S = 6
+# The shortest time for the nodes to free what a round has removed.
 REST_S = 1
+
+TIME = "time of a"
+WORKERS = "pre-built workers"
+LOGS = "of which logs"
+# These values have no limit of their own. They are shown to explain the others, which include them.
+DETAILS = {WORKERS, LOGS}
+
 # Like the operations, the control starts a process, touches new memory and computes. Its time follows the speed of the host.
 CONTROL = [sys.executable, "-I", "-S", "-c", "sum(range(200_000)); bytearray(16 << 20).replace(b'\\0', b'1')"]
 
@@ -49,15 +58,19 @@ class Workload:
 
     def round(self) -> Sample:
         """Returns the time of each operation, as a ratio to the control, and what the nodes hold afterwards."""
+        deadline = time.monotonic() + ROUND_S
+
+        # The speed of a shared host changes within seconds, so the short operations come right after the control.
+        control: Sample = {}
+        with timed(control, "host"):
+            subprocess.run(CONTROL, check=True)
+
         seconds: Sample = {}
         self.use_machines(seconds)
         self.run_job(seconds)
 
-        time.sleep(REST_S)
-        control: Sample = {}
-        with timed(control, "host"):
-            subprocess.run(CONTROL, check=True)
-        return {f"time of a {name}": took_s / control["host"] for name, took_s in seconds.items()} | self.resources()
+        time.sleep(max(REST_S, deadline - time.monotonic()))
+        return {f"{TIME} {name}": took_s / control["host"] for name, took_s in seconds.items()} | self.resources()
 
     def use_machines(self, seconds: Sample) -> None:
         near, far = self.rng.sample(NODES, 2)
@@ -93,11 +106,13 @@ class Workload:
 
     def resources(self) -> Sample:
         pids = self.cluster.pids
+        files = disk_mib_by_file(self.cluster.program.directory / "up")
         return {
             WORKERS: sum(value for key, value in self.cluster.metrics() if key == 'farfork_shells{state="ready"}'),
             "memory in MiB": host.attributed_bytes(pids) / (1 << 20),
             "descriptors": sum(len(os.listdir(f"/proc/{pid}/fd")) for pid in pids),
-            "disk in MiB": disk_bytes(self.cluster.program.directory / "up") / (1 << 20),
+            "disk in MiB": sum(files.values()),
+            LOGS: sum(size for path, size in files.items() if path.match("log") or path.match("audit*.jsonl")),
         }
 
 
@@ -108,14 +123,15 @@ def timed(seconds: Sample, name: str) -> Iterator[None]:
     seconds[name] = time.perf_counter() - began
 
 
-def disk_bytes(directory: Path) -> int:
-    total = 0
+def disk_mib_by_file(directory: Path) -> dict[Path, float]:
+    sizes: dict[Path, float] = {}
     for parent, _, names in os.walk(directory):
         for name in names:
+            path = Path(parent, name)
             # A node may have deleted the file meanwhile.
             with contextlib.suppress(FileNotFoundError):
-                total += os.lstat(os.path.join(parent, name)).st_blocks * 512
-    return total
+                sizes[path] = path.lstat().st_blocks * 512 / (1 << 20)
+    return sizes
 
 
 def run(workload: Workload, period_s: float, file: Path | None) -> list[list[Sample]]:
@@ -133,14 +149,24 @@ def run(workload: Workload, period_s: float, file: Path | None) -> list[list[Sam
     return periods
 
 
+def mean(samples: list[Sample], name: str) -> float:
+    """Returns the mean of a value. For times it is the geometric mean, which a single stall hardly changes.
+
+    A median would be less precise. The store holds a removed checkpoint in about half of the rounds, so the median of the disk
+    space jumps by the size of one.
+    """
+    values = [sample[name] for sample in samples]
+    return statistics.geometric_mean(values) if name.startswith(TIME) else statistics.fmean(values)
+
+
 def report(early: list[Sample], late: list[Sample]) -> bool:
-    """Prints the medians of two periods, and returns whether none has grown too much."""
-    print(f"| median | second period, n = {len(early)} | last period, n = {len(late)} | ratio |\n|---|---|---|---|")
+    """Prints the means of two periods, and returns whether none has grown too much."""
+    print(f"| mean | second period, n = {len(early)} | last period, n = {len(late)} | ratio |\n|---|---|---|---|")
     is_steady = True
     for name in early[0]:
-        before, after = (statistics.median(sample[name] for sample in samples) for samples in (early, late))
-        # The workers are shown to explain the other values, which include them.
-        has_grown = name != WORKERS and after > before * GROWTH_MAX
+        before = mean(early, name)
+        after = mean(late, name)
+        has_grown = name not in DETAILS and after > before * GROWTH_MAX
         is_steady &= not has_grown
         print(f"| {name} | {before:.2f} | {after:.2f} | {after / before:.3f}x{': TOO HIGH' if has_grown else ''} |")
     return is_steady
