@@ -2,8 +2,8 @@
 
 usage: PYTHONPATH=python:bench python3 bench/endurance.py --farfork PROGRAM
 
-Each round removes all that it has made. The run has six periods, and the means of the last may exceed those of the second by
-at most 10 %. The first period is left out, since caches fill in it. Exits with 1 if a value has grown more.
+Each round removes all that it has made. After a warm-up, the run has six periods, and the means of the last may exceed those
+of the second by at most 10 %. The first period is left out, since caches fill in it. Exits with 1 if a value has grown more.
 """
 
 import argparse
@@ -30,10 +30,12 @@ PERIODS = 6
 GROWTH_MAX = 1.1
 RAM_MIB = 192
 HEAP_MIB = 8
-# A node remembers its last 10,000 machines, and the events of about 20,000. Jobs of this size fill both early in the run.
 TASKS = 300
+# A node remembers its last 10,000 machines, and the events of about 20,000. While these lists fill, they look like a leak.
+# Together with the first period, this many jobs fill them.
+WARM_UP_JOBS = 150
 # The stock of pre-built workers follows the largest recent burst of forks, and each worker holds memory and descriptors.
-# Without a limit on a job's parallel tasks, that burst would vary with the speed of the host.
+# A limit on a job's parallel tasks makes that burst vary less with the speed of the host.
 PARALLEL_TASKS = 30
 # Rounds start at this interval, unless they take longer. At full speed, the size of the logs and of the garbage in the store
 # would vary with the speed of the host.
@@ -55,6 +57,11 @@ class Workload:
     def __init__(self, cluster: Cluster, seed: int) -> None:
         self.cluster = cluster
         self.rng = random.Random(seed)
+
+    def warm_up(self, jobs: int) -> None:
+        print(f"warming up with {jobs} jobs", file=sys.stderr, flush=True)
+        for _ in range(jobs):
+            self.run_job({})
 
     def round(self) -> Sample:
         """Returns the time of each operation, as a ratio to the control, and what the nodes hold afterwards."""
@@ -176,6 +183,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--farfork", type=Path, required=True, help="the program to measure")
     parser.add_argument("--minutes", type=float, default=60)
+    parser.add_argument("--warm-up-jobs", type=int, default=WARM_UP_JOBS, help="jobs to run first (default: %(default)s)")
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32), help="chooses the nodes of each round")
     parser.add_argument("--cpu", choices=["soft", "kvm"], default="soft", help="CPU back end (default: soft)")
     parser.add_argument("--user", help="run the nodes as this user, and therefore without cgroups; needs root")
@@ -188,7 +196,9 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as templates:
         setup = Setup(options.farfork, options.cpu, options.user, GUESTS, Path(templates), None)
         with clusters.start(setup, clusters.python_guest(RAM_MIB)) as cluster:
-            periods = run(Workload(cluster, options.seed), options.minutes * 60 / PERIODS, options.json)
+            workload = Workload(cluster, options.seed)
+            workload.warm_up(options.warm_up_jobs)
+            periods = run(workload, options.minutes * 60 / PERIODS, options.json)
 
     return 0 if report(periods[1], periods[-1]) else 1
 
