@@ -4,16 +4,19 @@ usage: PYTHONPATH=python:bench python3 bench/endurance.py --farfork PROGRAM
 
 Each round removes all that it has made. After a warm-up, the run has six periods, and the means of the last may exceed those
 of the second by at most 10 %. The first period is left out, since caches fill in it. Exits with 1 if a value has grown more.
+
+Times count as a ratio to a control: a second cluster, which is new in each period and runs the same operations in turn.
 """
 
 import argparse
 import contextlib
+import dataclasses
 import json
+import math
 import os
 import random
 import signal
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
@@ -28,106 +31,100 @@ from branches.options import GUESTS, Setup
 
 PERIODS = 6
 GROWTH_MAX = 1.1
-RAM_MIB = 192
+GUEST = clusters.python_guest(192)
 HEAP_MIB = 8
 TASKS = 300
 # A node remembers its last 10,000 machines, and the events of about 20,000. While these lists fill, they look like a leak.
 # Together with the first period, this many jobs fill them.
-WARM_UP_JOBS = 150
+WARM_UP_JOBS = 200
 # The stock of pre-built workers follows the largest recent burst of forks, and each worker holds memory and descriptors.
 # A limit on a job's parallel tasks makes that burst vary less with the speed of the host.
 PARALLEL_TASKS = 30
+# A round has one job and this many turns of the short operations, whose times vary more.
+TURNS = 5
 # Rounds start at this interval, unless they take longer. At full speed, the size of the logs and of the garbage in the store
 # would vary with the speed of the host.
-ROUND_S = 6
-# The shortest time for the nodes to free what a round has removed.
-REST_S = 1
+ROUND_S = 24
+# The time for one cluster to free what was removed, before the other is measured.
+REST_S = 0.5
 
-TIME = "time of a"
 WORKERS = "pre-built workers"
 LOGS = "of which logs"
 # These values have no limit of their own. They are shown to explain the others, which include them.
 DETAILS = {WORKERS, LOGS}
 
-# Like the operations, the control starts a process, touches new memory and computes. Its time follows the speed of the host.
-CONTROL = [sys.executable, "-I", "-S", "-c", "sum(range(200_000)); bytearray(16 << 20).replace(b'\\0', b'1')"]
+Series = dict[str, list[float]]
+"""Measured values by name, in the order of their measurement."""
+
+
+@dataclasses.dataclass
+class Period:
+    seconds: Series
+    control_seconds: Series
+    resources: Series
+
+    def log_ratios(self, operation: str) -> list[float]:
+        """Returns the logarithm of each time's ratio to the control's time in the same turn."""
+        pairs = zip(self.seconds[operation], self.control_seconds[operation], strict=True)
+        return [math.log(took_s / control_s) for took_s, control_s in pairs]
 
 
 class Workload:
-    def __init__(self, cluster: Cluster, seed: int) -> None:
+    """Runs the operations on one cluster, and records their times."""
+
+    def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self.rng = random.Random(seed)
+        self.seconds: Series = {}
 
-    def warm_up(self, jobs: int) -> None:
-        print(f"warming up with {jobs} jobs", file=sys.stderr, flush=True)
-        for _ in range(jobs):
-            self.run_job({})
-
-    def round(self) -> Sample:
-        """Returns the time of each operation, as a ratio to the control, and what the nodes hold afterwards."""
-        deadline = time.monotonic() + ROUND_S
-
-        # The speed of a shared host changes within seconds, so the short operations come right after the control.
-        control: Sample = {}
-        with timed(control, "host"):
-            subprocess.run(CONTROL, check=True)
-
-        seconds: Sample = {}
-        self.use_machines(seconds)
-        self.run_job(seconds)
-
-        time.sleep(max(REST_S, deadline - time.monotonic()))
-        return {f"{TIME} {name}": took_s / control["host"] for name, took_s in seconds.items()} | self.resources()
-
-    def use_machines(self, seconds: Sample) -> None:
-        near, far = self.rng.sample(NODES, 2)
+    def use_machines(self, near: str, far: str) -> None:
         with contextlib.ExitStack() as stack:
-            with timed(seconds, "fork"):
+            with self.timed("fork"):
                 parent = stack.enter_context(self.cluster.fork(near))
                 parent.eval("1")
             heap = Heap.fill(parent, HEAP_MIB)
 
             for name, node in [("branch", near), ("branch to another node", far)]:
                 heap.change_mib()
-                with timed(seconds, name):
+                with self.timed(name):
                     (child,) = stack.enter_context(parent.branch(on=node))
                     heap.verify(child)
 
-            with timed(seconds, "checkpoint"):
+            with self.timed("checkpoint"):
                 checkpoint = parent.checkpoint()
             stack.callback(self.cluster.client.remove_checkpoint, checkpoint)
 
             saved = heap.copy_for(parent)
             heap.change_mib()
-            with timed(seconds, "rollback"):
+            with self.timed("rollback"):
                 parent.rollback(checkpoint)
                 saved.verify(parent)
 
-    def run_job(self, seconds: Sample) -> None:
-        with timed(seconds, "job"):
+    def run_job(self) -> None:
+        with self.timed("job"):
             job = self.cluster.client.submit(TEMPLATE, TASKS, eval="INDEX ** 2", max_parallel=PARALLEL_TASKS)
             values = [result.value for result in job.results()]
         if values != [str(task**2) for task in range(TASKS)]:
             raise ProofError(f"job {job.id} has the values {values}")
         self.cluster.recorder.request("DELETE", f"/v1/jobs/{job.id}")
 
-    def resources(self) -> Sample:
-        pids = self.cluster.pids
-        files = disk_mib_by_file(self.cluster.program.directory / "up")
-        return {
-            WORKERS: sum(value for key, value in self.cluster.metrics() if key == 'farfork_shells{state="ready"}'),
-            "memory in MiB": host.attributed_bytes(pids) / (1 << 20),
-            "descriptors": sum(len(os.listdir(f"/proc/{pid}/fd")) for pid in pids),
-            "disk in MiB": sum(files.values()),
-            LOGS: sum(size for path, size in files.items() if path.match("log") or path.match("audit*.jsonl")),
-        }
+    @contextlib.contextmanager
+    def timed(self, operation: str) -> Iterator[None]:
+        began = time.perf_counter()
+        yield
+        self.seconds.setdefault(operation, []).append(time.perf_counter() - began)
 
 
-@contextlib.contextmanager
-def timed(seconds: Sample, name: str) -> Iterator[None]:
-    began = time.perf_counter()
-    yield
-    seconds[name] = time.perf_counter() - began
+def measure_resources(cluster: Cluster, control: Cluster) -> Sample:
+    # All shared memory of the host counts, so that memory is found even if it has leaked from the nodes' processes.
+    memory_bytes = host.attributed_bytes(cluster.pids) - host.memfd_bytes(control.pids)
+    files = disk_mib_by_file(cluster.program.directory / "up")
+    return {
+        WORKERS: sum(value for key, value in cluster.metrics() if key == 'farfork_shells{state="ready"}'),
+        "memory in MiB": memory_bytes / (1 << 20),
+        "descriptors": sum(len(os.listdir(f"/proc/{pid}/fd")) for pid in cluster.pids),
+        "disk in MiB": sum(files.values()),
+        LOGS: sum(size for path, size in files.items() if path.match("log") or path.match("audit*.jsonl")),
+    }
 
 
 def disk_mib_by_file(directory: Path) -> dict[Path, float]:
@@ -141,42 +138,73 @@ def disk_mib_by_file(directory: Path) -> dict[Path, float]:
     return sizes
 
 
-def run(workload: Workload, period_s: float, file: Path | None) -> list[list[Sample]]:
-    periods: list[list[Sample]] = []
-    for number in range(1, PERIODS + 1):
-        deadline = time.monotonic() + period_s
-        samples = [workload.round()]
-        while time.monotonic() < deadline:
-            samples.append(workload.round())
+def run_period(cluster: Cluster, control: Cluster, period_s: float, rng: random.Random) -> Period:
+    workloads = [Workload(cluster), Workload(control)]
+    period = Period(seconds=workloads[0].seconds, control_seconds=workloads[1].seconds, resources={})
 
-        periods.append(samples)
-        if file:
-            file.write_text(json.dumps(periods))
-        print(f"period {number} of {PERIODS}: {len(samples)} rounds", file=sys.stderr, flush=True)
-    return periods
+    # A standard error needs two jobs.
+    deadline = time.monotonic() + period_s
+    while time.monotonic() < deadline or len(period.seconds.get("job", [])) < 2:
+        round_deadline = time.monotonic() + ROUND_S
+
+        # The order is random, because a cluster's background work can slow down the one that follows it.
+        for _ in range(TURNS):
+            near, far = rng.sample(NODES, 2)
+            for workload in rng.sample(workloads, 2):
+                workload.use_machines(near, far)
+                time.sleep(REST_S)
+
+        for workload in rng.sample(workloads, 2):
+            workload.run_job()
+            time.sleep(REST_S)
+
+        time.sleep(max(REST_S, round_deadline - time.monotonic()))
+        for name, value in measure_resources(cluster, control).items():
+            period.resources.setdefault(name, []).append(value)
+    return period
 
 
-def mean(samples: list[Sample], name: str) -> float:
-    """Returns the mean of a value. For times it is the geometric mean, which a single stall hardly changes.
+def report_times(early: Period, late: Period) -> bool:
+    """Prints the times of two periods as ratios to the control, and returns whether none has grown too much.
 
-    A median would be less precise. The store holds a removed checkpoint in about half of the rounds, so the median of the disk
-    space jumps by the size of one.
+    The means are geometric, so that a single stall hardly changes them.
     """
-    values = [sample[name] for sample in samples]
-    return statistics.geometric_mean(values) if name.startswith(TIME) else statistics.fmean(values)
-
-
-def report(early: list[Sample], late: list[Sample]) -> bool:
-    """Prints the means of two periods, and returns whether none has grown too much."""
-    print(f"| mean | second period, n = {len(early)} | last period, n = {len(late)} | ratio |\n|---|---|---|---|")
+    print("\n| time, as a ratio to the control | second period | last period | growth | standard error |")
+    print("|---|---|---|---|---|")
     is_steady = True
-    for name in early[0]:
-        before = mean(early, name)
-        after = mean(late, name)
+    for operation in early.seconds:
+        before = early.log_ratios(operation)
+        after = late.log_ratios(operation)
+        growth = math.exp(statistics.fmean(after) - statistics.fmean(before))
+        error = math.sqrt(sum(statistics.variance(ratios) / len(ratios) for ratios in (before, after)))
+
+        has_grown = growth > GROWTH_MAX
+        is_steady &= not has_grown
+        means = [f"{math.exp(statistics.fmean(ratios)):.2f}, n = {len(ratios)}" for ratios in (before, after)]
+        print(f"| {operation} | {' | '.join(means)} | {describe_growth(growth, has_grown)} | {error:.1%} |")
+    return is_steady
+
+
+def report_resources(early: Period, late: Period) -> bool:
+    """Prints the resources of two periods, and returns whether none has grown too much.
+
+    A median would be less precise than a mean. The store holds a removed checkpoint in some rounds, so the median of the disk
+    space can jump by the size of one.
+    """
+    print("\n| mean | second period | last period | growth |\n|---|---|---|---|")
+    is_steady = True
+    for name in early.resources:
+        before = statistics.fmean(early.resources[name])
+        after = statistics.fmean(late.resources[name])
+
         has_grown = name not in DETAILS and after > before * GROWTH_MAX
         is_steady &= not has_grown
-        print(f"| {name} | {before:.2f} | {after:.2f} | {after / before:.3f}x{': TOO HIGH' if has_grown else ''} |")
+        print(f"| {name} | {before:.2f} | {after:.2f} | {describe_growth(after / before, has_grown)} |")
     return is_steady
+
+
+def describe_growth(growth: float, has_grown: bool) -> str:
+    return f"{growth:.3f}x{': TOO HIGH' if has_grown else ''}"
 
 
 def main() -> int:
@@ -184,7 +212,7 @@ def main() -> int:
     parser.add_argument("--farfork", type=Path, required=True, help="the program to measure")
     parser.add_argument("--minutes", type=float, default=60)
     parser.add_argument("--warm-up-jobs", type=int, default=WARM_UP_JOBS, help="jobs to run first (default: %(default)s)")
-    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32), help="chooses the nodes of each round")
+    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32), help="chooses the nodes and the order")
     parser.add_argument("--cpu", choices=["soft", "kvm"], default="soft", help="CPU back end (default: soft)")
     parser.add_argument("--user", help="run the nodes as this user, and therefore without cgroups; needs root")
     parser.add_argument("--json", type=Path, help="file for the raw samples")
@@ -193,14 +221,27 @@ def main() -> int:
 
     # Unwind on SIGTERM too: the nodes would outlive this process.
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+    rng = random.Random(options.seed)
+    periods: list[Period] = []
+
     with tempfile.TemporaryDirectory() as templates:
         setup = Setup(options.farfork, options.cpu, options.user, GUESTS, Path(templates), None)
-        with clusters.start(setup, clusters.python_guest(RAM_MIB)) as cluster:
-            workload = Workload(cluster, options.seed)
-            workload.warm_up(options.warm_up_jobs)
-            periods = run(workload, options.minutes * 60 / PERIODS, options.json)
+        with clusters.start(setup, GUEST) as cluster:
+            print(f"warming up with {options.warm_up_jobs} jobs", file=sys.stderr, flush=True)
+            for _ in range(options.warm_up_jobs):
+                Workload(cluster).run_job()
 
-    return 0 if report(periods[1], periods[-1]) else 1
+            for number in range(1, PERIODS + 1):
+                with clusters.start(setup, GUEST) as control:
+                    periods.append(run_period(cluster, control, options.minutes * 60 / PERIODS, rng))
+
+                if options.json:
+                    options.json.write_text(json.dumps([dataclasses.asdict(period) for period in periods]))
+                print(f"period {number} of {PERIODS}: {len(periods[-1].seconds['job'])} rounds", file=sys.stderr, flush=True)
+
+    are_times_steady = report_times(periods[1], periods[-1])
+    are_resources_steady = report_resources(periods[1], periods[-1])
+    return 0 if are_times_steady and are_resources_steady else 1
 
 
 if __name__ == "__main__":

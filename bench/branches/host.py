@@ -48,6 +48,19 @@ def attributed_bytes(roots: Iterable[int]) -> int:
     return total
 
 
+def memfd_bytes(pids: Iterable[int]) -> int:
+    """Returns the shared memory in the memfds that these processes have open."""
+    sizes_by_inode = {}
+    for pid in pids:
+        for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+            # The process may have closed the descriptor meanwhile.
+            with contextlib.suppress(FileNotFoundError):
+                if os.readlink(descriptor).startswith("/memfd:"):
+                    status = descriptor.stat()
+                    sizes_by_inode[status.st_ino] = status.st_blocks * 512
+    return sum(sizes_by_inode.values())
+
+
 def busy_seconds() -> float:
     """Returns the CPU time of the whole host."""
     user, nice, system, _, _, interrupts, soft_interrupts = map(int, Path("/proc/stat").read_text().split()[1:8])
