@@ -288,7 +288,7 @@ chaos: setup-build guest ## start a test cluster, inject rounds of faults, and c
 	@target="$${CARGO_TARGET_DIR:-target}/quick" && \
 		"$$target/farfork-chaos" run --new 3 --farfork "$$target/farfork" --report target/chaos $(CHAOS_ARGS)
 
-endurance: build guest ## run forks, branches, checkpoints and jobs on three nodes for an hour, and check that they neither grow nor slow down (ENDURANCE_ARGS="--minutes 12 --warm-up-jobs 0")
+endurance: build guest ## run forks, branches, checkpoints and jobs on three nodes for an hour, and check that they neither grow nor slow down (a quick trial: ENDURANCE_ARGS="--minutes 12 --warm-up-jobs 0")
 	@mkdir -p target/bench
 	PYTHONPATH=python:bench python3 bench/endurance.py --farfork "$${CARGO_TARGET_DIR:-target}/release/farfork" \
 		--json target/bench/endurance.json $(ENDURANCE_ARGS)

@@ -5,7 +5,7 @@ usage: PYTHONPATH=python:bench python3 bench/endurance.py --farfork PROGRAM
 Each round removes all that it has made. After a warm-up, the run has six periods, and the means of the last may exceed those
 of the second by at most 10 %. The first period is left out, since caches fill in it. Exits with 1 if a value has grown more.
 
-Times count as a ratio to a control: a second cluster, which is new in each period and runs the same operations in turn.
+Times count as a ratio to a control: a second cluster, which is new in each period. The two clusters alternate.
 """
 
 import argparse
@@ -40,7 +40,7 @@ WARM_UP_JOBS = 200
 # The stock of pre-built workers follows the largest recent burst of forks, and each worker holds memory and descriptors.
 # A limit on a job's parallel tasks makes that burst vary less with the speed of the host.
 PARALLEL_TASKS = 30
-# A round has one job and this many turns of the short operations, whose times vary more.
+# Repetitions of the short operations in each round. Their times vary more than a job's.
 TURNS = 5
 # Rounds start at this interval, unless they take longer. At full speed, the size of the logs and of the garbage in the store
 # would vary with the speed of the host.
@@ -147,9 +147,9 @@ def run_period(cluster: Cluster, control: Cluster, period_s: float, rng: random.
     while time.monotonic() < deadline or len(period.seconds.get("job", [])) < 2:
         round_deadline = time.monotonic() + ROUND_S
 
-        # The order is random, because a cluster's background work can slow down the one that follows it.
         for _ in range(TURNS):
             near, far = rng.sample(NODES, 2)
+            # The order is random, because a cluster's background work can slow down the one that follows it.
             for workload in rng.sample(workloads, 2):
                 workload.use_machines(near, far)
                 time.sleep(REST_S)
@@ -167,7 +167,7 @@ def run_period(cluster: Cluster, control: Cluster, period_s: float, rng: random.
 def report_times(early: Period, late: Period) -> bool:
     """Prints the times of two periods as ratios to the control, and returns whether none has grown too much.
 
-    The means are geometric, so that a single stall hardly changes them.
+    The means are geometric, so that a single stall has less weight.
     """
     print("\n| time, as a ratio to the control | second period | last period | growth | standard error |")
     print("|---|---|---|---|---|")
@@ -188,8 +188,8 @@ def report_times(early: Period, late: Period) -> bool:
 def report_resources(early: Period, late: Period) -> bool:
     """Prints the resources of two periods, and returns whether none has grown too much.
 
-    A median would be less precise than a mean. The store holds a removed checkpoint in some rounds, so the median of the disk
-    space can jump by the size of one.
+    It compares means. A removed checkpoint stays in the store until it is collected, so the median of the disk space can jump
+    by its size.
     """
     print("\n| mean | second period | last period | growth |\n|---|---|---|---|")
     is_steady = True
