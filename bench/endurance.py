@@ -142,8 +142,8 @@ def run_period(cluster: Cluster, control: Cluster, period_s: float, rng: random.
     workloads = [Workload(cluster), Workload(control)]
     period = Period(seconds=workloads[0].seconds, control_seconds=workloads[1].seconds, resources={})
 
-    # A standard error needs two jobs.
     deadline = time.monotonic() + period_s
+    # Even a short period has two rounds, because a standard error needs two jobs.
     while time.monotonic() < deadline or len(period.seconds.get("job", [])) < 2:
         round_deadline = time.monotonic() + ROUND_S
 
