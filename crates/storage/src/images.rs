@@ -28,6 +28,9 @@ const LEFTOVERS_INTERVAL_MIN: Duration = Duration::from_millis(250);
 const IDLE_FACTOR: u32 = 5;
 /// Idle timeout of an unused image while the node is short of memory or disk space.
 const SHORTAGE_GRACE: Duration = Duration::from_secs(3);
+/// How long a garbage collection waits for the cached copy of a removed template that has no machines, but is still in use.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(2);
+const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Operations on images.
 pub struct Images {
@@ -153,8 +156,19 @@ impl Images {
     }
 
     /// Frees this node's cached copies of the caller's removed templates, which the leader would release only after a minute.
+    ///
+    /// A listing or the node's background work may refer to a copy for a moment, so this waits up to [`BUSY_TIMEOUT`] for it.
     pub(crate) async fn free_removed(&self, caller: &Caller) -> Result<(), OperationError> {
-        let Ok(member) = self.local.member().cloned() else { return Ok(()) };
+        let deadline = Instant::now() + BUSY_TIMEOUT;
+        while self.try_free_removed(caller).await? > 0 && Instant::now() < deadline {
+            tokio::time::sleep(BUSY_RETRY_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::free_removed`], without waiting. Returns the number of copies that are busy.
+    async fn try_free_removed(&self, caller: &Caller) -> Result<usize, OperationError> {
+        let Ok(member) = self.local.member().cloned() else { return Ok(0) };
         let (state, caller) = (member.read().await?, caller.clone());
         let is_removed = move |key: &ImageKey| {
             let image = state.images.get(key).filter(|_| caller.sees(&key.tenant) && !member.claims.contains(key));

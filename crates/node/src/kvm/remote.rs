@@ -190,7 +190,13 @@ impl KvmEngine {
         if host_image.stored().is_some() {
             return Ok(here);
         }
-        let progress = self.pager.handle().progress((known.tenant.clone(), host_image.digest()));
+
+        // The image counts as in use while `known` refers to it, so that must not last until the pager has responded.
+        let host_image = Arc::clone(host_image);
+        let key = (known.tenant.clone(), host_image.digest());
+        drop(known);
+
+        let progress = self.pager.handle().progress(key);
         let absent_bytes = progress.as_ref().map_or(resident.data_bytes - resident.resident_bytes, |of| of.absent_bytes);
         let progress = progress.unwrap_or_default();
         Ok(Residency {

@@ -213,7 +213,11 @@ impl Images {
     /// # Errors
     /// [`NodeError`] for the first image that cannot be removed.
     pub fn free_unused(&self, now: Instant, grace: Duration, is_kept: impl Fn(&ImageKey) -> bool) -> Result<(), NodeError> {
-        let ids = self.unused_where(|_, key| !key.is_some_and(&is_kept));
+        let is_unused = |image: &Image| {
+            image.name.is_none() && !self.engine.is_in_use(image.facts.id) && !key_of(image).is_some_and(|key| is_kept(&key))
+        };
+        let ids: Vec<ImageId> = self.registry.images().into_iter().filter(is_unused).map(|image| image.facts.id).collect();
+
         let due: Vec<ImageId> = {
             let mut unused = self.unused.lock();
             let since: HashMap<_, _> = ids.into_iter().map(|id| (id, unused.get(&id).copied().unwrap_or(now))).collect();
@@ -227,26 +231,29 @@ impl Images {
         Ok(())
     }
 
-    /// Removes the unused copies of other nodes' images that `is_removed` selects.
+    /// Removes the unused copies of other nodes' images that `is_removed` selects. Returns how many are busy: they have no
+    /// machines, but were kept because other work refers to them.
     ///
     /// # Errors
     /// [`NodeError`] for the first image that cannot be removed.
-    pub fn free_cached(&self, is_removed: impl Fn(&ImageKey) -> bool) -> Result<(), NodeError> {
-        let is_cached = |image: &Image| matches!(image.origin, Origin::Remote | Origin::Store);
-        for id in self.unused_where(|image, key| is_cached(image) && key.is_some_and(&is_removed)) {
-            self.forget_image(id)?;
-            tracing::info!(image = %id, "freed the cached image of a removed template");
-        }
-        Ok(())
-    }
-
-    /// Returns the images without a name and without machines that `is_selected` accepts.
-    pub(super) fn unused_where(&self, is_selected: impl Fn(&Image, Option<&ImageKey>) -> bool) -> Vec<ImageId> {
-        let is_unused = |image: &Image| {
-            let key = image.facts.digest.map(|digest| ImageKey { tenant: image.facts.tenant.clone(), digest });
-            image.name.is_none() && !self.engine.is_in_use(image.facts.id) && is_selected(image, key.as_ref())
+    pub fn free_cached(&self, is_removed: impl Fn(&ImageKey) -> bool) -> Result<usize, NodeError> {
+        let is_selected = |image: &Image| {
+            let is_cached = image.name.is_none() && matches!(image.origin, Origin::Remote | Origin::Store);
+            is_cached && key_of(image).is_some_and(|key| is_removed(&key))
         };
-        self.registry.images().into_iter().filter(is_unused).map(|image| image.facts.id).collect()
+        let running = self.registry.running_by_image();
+
+        let mut busy_count = 0;
+        for image in self.registry.images().into_iter().filter(is_selected) {
+            let id = image.facts.id;
+            if !self.engine.is_in_use(id) {
+                self.forget_image(id)?;
+                tracing::info!(image = %id, "freed the cached image of a removed template");
+            } else if !running.contains_key(&id) {
+                busy_count += 1;
+            }
+        }
+        Ok(busy_count)
     }
 
     /// Resets an image's idle time after a fork. Otherwise [`Images::free_unused`] would miss children that start and exit
@@ -461,6 +468,11 @@ impl Images {
 pub(super) fn residency_of(engine: &dyn Engine, image: ImageId) -> Option<Residency> {
     let residency = engine.residency(image);
     residency.inspect_err(|error| tracing::debug!(%image, %error, "cannot query the image's residency")).ok()
+}
+
+/// Returns an image's cluster-wide key, if it has been hashed.
+fn key_of(image: &Image) -> Option<ImageKey> {
+    image.facts.digest.map(|digest| ImageKey { tenant: image.facts.tenant.clone(), digest })
 }
 
 /// Returns a callback that logs progress in steps of 10%.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::net::UnixStream;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -40,6 +41,8 @@ pub(crate) struct SimulatedEngine {
     saved: SavedImages,
     repairs: Arc<Repairs>,
     images: Mutex<HashMap<ImageId, Arc<StoredImage>>>,
+    /// Whether all images count as in use, as they do while background work refers to them.
+    pub(crate) are_images_busy: AtomicBool,
     guests: Mutex<BTreeMap<MachineId, SimulatedGuest>>,
     /// Keeps the channel of exits open. Guests never exit by themselves.
     exits: Mutex<Option<Sender<(MachineId, Ended)>>>,
@@ -105,6 +108,7 @@ impl SimulatedEngine {
             store,
             repairs,
             images: Mutex::default(),
+            are_images_busy: AtomicBool::new(false),
             guests: Mutex::default(),
             exits: Mutex::default(),
         })
@@ -387,7 +391,7 @@ impl Images for SimulatedEngine {
     }
 
     fn is_in_use(&self, image: ImageId) -> bool {
-        self.guests.lock().values().any(|guest| guest.image == image)
+        self.are_images_busy.load(Ordering::Relaxed) || self.guests.lock().values().any(|guest| guest.image == image)
     }
 
     fn forget(&self, image: ImageId) -> Result<(), EngineError> {

@@ -201,6 +201,11 @@ mod scripted {
     }
 
     #[test]
+    fn a_collection_waits_for_a_cached_copy_that_is_busy() {
+        assert_passes(Script::BusyCopy);
+    }
+
+    #[test]
     fn a_restarted_node_registers_before_it_writes() {
         assert_passes(Script::Restarts);
     }

@@ -6,6 +6,7 @@ mod backups;
 mod bases;
 mod broadcasts;
 pub(crate) mod capacity;
+mod collections;
 mod groups;
 mod keys;
 mod kills;
@@ -46,6 +47,7 @@ pub(crate) enum Script {
     Stops,
     SavedBases,
     StaleRecord,
+    BusyCopy,
     SavedLookups,
     Overtaking,
     FullMemory,
@@ -96,6 +98,7 @@ pub(crate) async fn run(world: Arc<World>, script: Script) -> Outcome {
             Script::Stops => stops::lose_the_quorum(&world, host).await,
             Script::SavedBases => stops::keep_the_bases(&world, host).await,
             Script::StaleRecord => world.process(host).run(bases::ignore_a_record_without_an_image).await,
+            Script::BusyCopy => collections::wait_for_a_busy_copy(&world).await,
             Script::SavedLookups => stops::know_the_saved_machine(&world, host).await,
             Script::Replicas => replicas::catch_up_before_refusing(&world).await,
             Script::Restarts => restarts::register_before_writing(&world, host).await,
