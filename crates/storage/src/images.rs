@@ -157,11 +157,18 @@ impl Images {
 
     /// Frees this node's cached copies of the caller's removed templates, which the leader would release only after a minute.
     ///
-    /// A listing or the node's background work may refer to a copy for a moment, so this waits up to [`BUSY_TIMEOUT`] for it.
+    /// A listing or the node's background work may refer to a copy for a moment, so this retries for up to [`BUSY_TIMEOUT`].
     pub(crate) async fn free_removed(&self, caller: &Caller) -> Result<(), OperationError> {
         let deadline = Instant::now() + BUSY_TIMEOUT;
-        while self.try_free_removed(caller).await? > 0 && Instant::now() < deadline {
+        let mut busy_count = self.try_free_removed(caller).await?;
+
+        while busy_count > 0 && Instant::now() < deadline {
             tokio::time::sleep(BUSY_RETRY_INTERVAL).await;
+            match self.try_free_removed(caller).await {
+                Ok(count) => busy_count = count,
+                // A failed retry must not cancel the rest of the collection.
+                Err(error) => tracing::debug!(%error, "cannot free a busy copy of a removed template"),
+            }
         }
         Ok(())
     }

@@ -191,7 +191,7 @@ impl KvmEngine {
             return Ok(here);
         }
 
-        // The image counts as in use while `known` refers to it, so that must not last until the pager has responded.
+        // Drop `known` before waiting for the pager: its reference makes the image count as in use.
         let host_image = Arc::clone(host_image);
         let key = (known.tenant.clone(), host_image.digest());
         drop(known);

@@ -231,8 +231,8 @@ impl Images {
         Ok(())
     }
 
-    /// Removes the unused copies of other nodes' images that `is_removed` selects. Returns how many are busy: they have no
-    /// machines, but were kept because other work refers to them.
+    /// Removes the unused copies of other nodes' images that `is_removed` selects. Returns the number of selected copies that
+    /// were kept because they are busy, that is, in use without a machine.
     ///
     /// # Errors
     /// [`NodeError`] for the first image that cannot be removed.

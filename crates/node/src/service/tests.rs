@@ -157,6 +157,24 @@ fn retained_branch_counts_as_memory_but_gives_way_to_a_request() {
 }
 
 #[test]
+fn cached_copy_with_a_machine_stays_and_is_not_busy() {
+    let (service, _data) = service("");
+    let images = service.images();
+    let report = fork(&service, probe(), 1).unwrap();
+    let id = report.image.facts.id;
+    let facts = images.hashed(&id.to_string()).unwrap().image.facts;
+    images.registry.remove_image(id);
+    images.register_image(facts, Origin::Remote, None);
+
+    assert_eq!(images.free_cached(|_| true).unwrap(), 0, "a collection must not wait for a machine");
+    assert!(is_in_memory(&service, id));
+
+    service.machines().kill_one(first_child(&report)).unwrap();
+    assert_eq!(images.free_cached(|_| true).unwrap(), 0);
+    assert!(!is_in_memory(&service, id));
+}
+
+#[test]
 fn images_of_killed_branches_are_freed_and_saved_ones_stay() {
     let (service, _data) = service("");
     let parent = first_child(&fork(&service, probe(), 1).unwrap());
