@@ -37,14 +37,15 @@ TASKS = 300
 # A node remembers its last 10,000 machines, and the events of about 20,000. While these lists fill, they look like a leak.
 # Together with the first period, this many jobs fill them.
 WARM_UP_JOBS = 200
+WARM_UP_PARALLEL_TASKS = 30
 # The stock of pre-built workers follows the largest recent burst of forks, and each worker holds memory and descriptors.
-# A limit on a job's parallel tasks makes that burst vary less with the speed of the host.
-PARALLEL_TASKS = 30
+# With this few parallel tasks, the limit decides the size of that burst. With 30, the speed of the host does.
+PARALLEL_TASKS = 9
 # Repetitions of the short operations in each round. Their times vary more than a job's.
-TURNS = 5
+TURNS = 8
 # Rounds start at this interval, unless they take longer. At full speed, the size of the logs and of the garbage in the store
 # would vary with the speed of the host.
-ROUND_S = 24
+ROUND_S = 40
 # The time for one cluster to free what was removed, before the other is measured.
 REST_S = 0.5
 
@@ -99,9 +100,9 @@ class Workload:
                 parent.rollback(checkpoint)
                 saved.verify(parent)
 
-    def run_job(self) -> None:
+    def run_job(self, parallel_tasks: int) -> None:
         with self.timed("job"):
-            job = self.cluster.client.submit(TEMPLATE, TASKS, eval="INDEX ** 2", max_parallel=PARALLEL_TASKS)
+            job = self.cluster.client.submit(TEMPLATE, TASKS, eval="INDEX ** 2", max_parallel=parallel_tasks)
             values = [result.value for result in job.results()]
         if values != [str(task**2) for task in range(TASKS)]:
             raise ProofError(f"job {job.id} has the values {values}")
@@ -155,7 +156,7 @@ def run_period(cluster: Cluster, control: Cluster, period_s: float, rng: random.
                 time.sleep(REST_S)
 
         for workload in rng.sample(workloads, 2):
-            workload.run_job()
+            workload.run_job(PARALLEL_TASKS)
             time.sleep(REST_S)
 
         time.sleep(max(REST_S, round_deadline - time.monotonic()))
@@ -229,7 +230,7 @@ def main() -> int:
         with clusters.start(setup, GUEST) as cluster:
             print(f"warming up with {options.warm_up_jobs} jobs", file=sys.stderr, flush=True)
             for _ in range(options.warm_up_jobs):
-                Workload(cluster).run_job()
+                Workload(cluster).run_job(WARM_UP_PARALLEL_TASKS)
 
             for number in range(1, PERIODS + 1):
                 with clusters.start(setup, GUEST) as control:
