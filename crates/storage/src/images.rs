@@ -28,7 +28,7 @@ const LEFTOVERS_INTERVAL_MIN: Duration = Duration::from_millis(250);
 const IDLE_FACTOR: u32 = 5;
 /// Idle timeout of an unused image while the node is short of memory or disk space.
 const SHORTAGE_GRACE: Duration = Duration::from_secs(3);
-/// How long a garbage collection waits for the cached copy of a removed template that has no machines, but is still in use.
+/// Timeout for a garbage collection to free a busy copy of a removed template: one that is in use, but has no machines.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(2);
 const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
