@@ -5,7 +5,14 @@ const globals = require("globals");
 const typescript = require("typescript-eslint");
 
 module.exports = defineConfig(
-  globalIgnores(["**/target/", "**/.*/", "docs/", "typescript/dist/", "typescript/src/api.ts"]),
+  globalIgnores([
+    "**/target/",
+    "**/.*/",
+    "crates/server/dashboard/vendor/",
+    "docs/",
+    "typescript/dist/",
+    "typescript/src/api.ts",
+  ]),
   js.configs.recommended,
   { rules: { eqeqeq: ["error", "smart"], "no-var": "error", "prefer-const": "error" } },
   { files: ["**/*.{ts,mts}"], extends: [typescript.configs.strict] },

@@ -49,6 +49,7 @@ file 644 "$here/farfork.service" /usr/lib/systemd/system/farfork.service
 file 644 "$here/05-farfork.conf" /usr/lib/sysctl.d/05-farfork.conf
 file 644 "$here/farfork.default" /etc/default/farfork
 file 644 "$here/../../LICENSE" /usr/share/doc/farfork/copyright
+file 644 "$here/../../crates/server/dashboard/vendor/LICENSE.txt" /usr/share/doc/farfork/xterm.js.copyright
 for example in monitoring/alerts.yml monitoring/grafana.json nftables/farfork.nft; do
     file 644 "$here/../$example" "/usr/share/farfork/${example#*/}"
 done
@@ -146,7 +147,7 @@ else
     echo "package: no .deb: dpkg-deb is missing" >&2
 fi
 if command -v rpmbuild >/dev/null; then
-    pack_rpm farfork "$about" Apache-2.0 "Requires: glibc >= $glibc" 'Recommends: farfork-guests' 'AutoReqProv: no'
+    pack_rpm farfork "$about" 'Apache-2.0 AND MIT' "Requires: glibc >= $glibc" 'Recommends: farfork-guests' 'AutoReqProv: no'
     pack_rpm farfork-guests "$about_guests" 'GPL-2.0-only AND others' 'AutoReqProv: no'
 else
     echo "package: no .rpm: rpmbuild is missing" >&2

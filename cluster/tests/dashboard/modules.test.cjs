@@ -1,8 +1,8 @@
-// The parts of the page that need no cluster: the terminal emulator, its keys, the updates of elements, and the tree.
+// The parts of the page that need no cluster: the terminal emulator, the updates of elements, and the tree.
 
 const assert = require("node:assert/strict");
 const { after, before, test } = require("node:test");
-const { start } = require("./support.cjs");
+const { paste, see, start } = require("./support.cjs");
 
 let stage, page;
 
@@ -13,49 +13,93 @@ before(async () => {
 });
 after(() => stage.stop());
 
-const SCREENS = {
-  "wraps only at the next character": ["abcdef\r\nabcdefg", "abcdef|abcdef|g|"],
-  "moves and erases": ["aaaa\r\nbbbb\r\ncccc\x1b[2;3H\x1b[1K\x1b[A\x1b[K\x1b[3;2H\x1b[2X", "aa|   b|c  c|"],
-  "scrolls a region": ["1\r\n2\r\n3\r\n4\x1b[2;3r\x1b[3H\nx", "1|3|x|4"],
-  "scrolls backwards": ["1\r\n2\x1b[H\x1bMx", "x|1|2|"],
-  "inserts and deletes lines": ["1\r\n2\r\n3\x1b[2H\x1b[L\x1b[H\x1b[M", "|2|3|"],
-  "inserts and deletes characters": ["abcd\x1b[2G\x1b[P\x1b[2@", "a  cd|||"],
-  "restores the normal screen": ["ab\x1b[?1049h\x1b[2J\x1b[3Hvi\x1b[?1049lc", "abc|||"],
-  "gives wide characters two cells": ["e\u0301日本語", "e\u0301日本|語||"],
-  "draws lines": ["\x1b(0lqk\x1b(Bq", "┌─┐q|||"],
-  "skips strings and unknown sequences": ["a\x1b]52;c;eA==\x07b\x1bP+q\x1b\\c\x1b[>4;2md", "abcd|||"],
-  "limits huge counts": ["a\x1b[99999999999@\x1b[99999999999L\x1b[99999999999;99999999999Hz", "|||     z"],
-};
+/** Replaces the page's emulator by a new one, `window.terminal`, which collects its input in `window.typed`. */
+function openEmulator() {
+  return page.evaluate(async () => {
+    const { Emulator } = await import("./emulator.js");
+    window.terminal?.dispose();
+    document.querySelector(".console")?.remove();
 
-for (const [name, [output, expected]] of Object.entries(SCREENS)) {
-  test(`the screen ${name}`, async () => {
-    const shown = await page.evaluate(async (output) => {
-      const screen = new (await import("./screen.js")).Screen(4, 6, () => {});
-      for (const char of output) screen.write(char);
-      return screen.lines
-        .map((line) =>
-          line
-            .map((cell) => cell.text)
-            .join("")
-            .trimEnd(),
-        )
-        .join("|");
-    }, output);
-    assert.equal(shown, expected);
+    const { h } = await import("./dom.js");
+    const display = h("div", "display");
+    document.body.prepend(h("div", "console", display));
+
+    window.terminal = new Emulator(display);
+    window.typed = "";
+    window.terminal.onData((text) => (window.typed += text));
+    window.terminal.focus();
   });
 }
 
-test("colours have 8, 256 and RGB forms", async () => {
-  const style = await page.evaluate(async () => {
-    const { PLAIN, applyRendition } = await import("./rendition.js");
-    return ["1;4;31", "38;5;196;48;2;1;2;3;22;7"].reduce(applyRendition, PLAIN);
+/** Gives the emulator a guest's output, and waits until `lastText` is shown. */
+async function showOutput(output, lastText) {
+  await page.evaluate((output) => window.terminal.receive(new TextEncoder().encode(output)), output);
+  await see(page, ".xterm-rows", lastText);
+}
+
+const typed = () => page.evaluate(() => window.typed);
+
+test("emoji and CJK characters take two cells", async () => {
+  await openEmulator();
+  await showOutput("e\u0301日🚀|", "|");
+  assert.equal(await page.evaluate(() => window.terminal.buffer.active.cursorX), 6);
+});
+
+test("a guest's hyperlink stays text", async () => {
+  await openEmulator();
+  await showOutput("\x1b]8;;https://example.invalid/\x07link\x1b]8;;\x07", "link");
+  // xterm.js underlines the cells of a link.
+  assert.equal(await page.locator(".xterm-rows [class*=underline]").count(), 0);
+});
+
+test("sequences with huge counts do not freeze the page", async () => {
+  await openEmulator();
+  const sequences = [..."bILMSTZ@PX"].map((final) => `a\x1b[99999999999${final}`);
+  await showOutput(`${sequences.join("")}\r\nx\x1b[3b`, "xxxx");
+});
+
+test("a flood of output loses its oldest part, not its end", async () => {
+  await openEmulator();
+  // xterm.js itself throws an error once 50 MB are waiting.
+  await page.evaluate(() => {
+    const chunk = new Uint8Array(64 << 10).fill("\r".charCodeAt(0));
+    for (let count = 0; count < 1000; count++) window.terminal.receive(chunk);
   });
-  assert.deepEqual(style, { colour: "rgb(255,0,0)", background: "rgb(1,2,3)", flags: ["underline", "inverse"] });
+  await showOutput("the end", "the end");
 });
 
 test("pasted text cannot end a bracketed paste", async () => {
-  const input = await page.evaluate(async () => (await import("./keys.js")).encodePaste("a\x1b[201~\nb", new Set(["?2004"])));
-  assert.equal(input, "\x1b[200~a[201~\rb\x1b[201~");
+  await openEmulator();
+  await showOutput("\x1b[?2004h$", "$");
+  await paste(page, "a\x1b[201~\r\n\tb");
+  assert.equal(await typed(), "\x1b[200~a[201~\r\tb\x1b[201~");
+});
+
+test("Ctrl+C interrupts only while no text is selected", async () => {
+  await openEmulator();
+  await showOutput("text", "text");
+  await page.evaluate(() => window.terminal.selectAll());
+  await page.keyboard.press("Control+c");
+  assert.equal(await typed(), "");
+
+  await page.evaluate(() => window.terminal.clearSelection());
+  await page.keyboard.press("Control+c");
+  assert.equal(await typed(), "\x03");
+});
+
+test("a swipe scrolls the terminal", async () => {
+  await openEmulator();
+  await showOutput(`${"\r\n".repeat(200)}the end`, "the end");
+  const linesScrolled = await page.locator(".xterm").evaluate((target) => {
+    const touch = (type, clientY) =>
+      target.dispatchEvent(new TouchEvent(type, { touches: [new Touch({ identifier: 0, target, clientY })] }));
+    touch("touchstart", 0);
+    touch("touchmove", target.parentElement.clientHeight);
+
+    const { baseY, viewportY } = window.terminal.buffer.active;
+    return baseY - viewportY;
+  });
+  assert.equal(linesScrolled, await page.evaluate(() => window.terminal.rows));
 });
 
 test("a deep lineage with a cycle has each machine once", async () => {

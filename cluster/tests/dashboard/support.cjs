@@ -71,6 +71,15 @@ async function signIn(page, token) {
 /** Waits for the first element that matches a selector and has a text. */
 const see = (page, selector, hasText) => page.locator(selector, { hasText }).first().waitFor();
 
+/** Pastes text into the terminal. */
+function paste(page, text) {
+  return page.getByLabel("Terminal input").evaluate((input, text) => {
+    const clipboardData = new DataTransfer();
+    clipboardData.setData("text/plain", text);
+    input.dispatchEvent(new ClipboardEvent("paste", { clipboardData }));
+  }, text);
+}
+
 /** Returns the row of a machine in the tree. */
 const rowOf = (page, id) => page.locator(`[role=treeitem][id="${id}"]`);
 
@@ -99,4 +108,4 @@ async function checkLooks(page, name) {
   assert.equal(backgrounds.size, 2);
 }
 
-module.exports = { checkLooks, children, cli, cliJson, rowOf, see, signIn, start };
+module.exports = { checkLooks, children, cli, cliJson, paste, rowOf, see, signIn, start };

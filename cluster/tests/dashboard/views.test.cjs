@@ -5,7 +5,7 @@ const { execFileSync } = require("node:child_process");
 const { once } = require("node:events");
 const { createServer } = require("node:http");
 const { after, before, test } = require("node:test");
-const { checkLooks, children, cli, cliJson, rowOf, see, signIn, start } = require("./support.cjs");
+const { checkLooks, children, cli, cliJson, paste, rowOf, see, signIn, start } = require("./support.cjs");
 
 const MARKUP = "<img src=x onerror=alert(1)>";
 
@@ -59,7 +59,7 @@ test("the tree follows forks across nodes, and works by keyboard", async (t) => 
   await checkLooks(page, "details");
   await assertNoMarkup(page);
 
-  await cli("move", leaf, "--to=node-1");
+  await cli("move", leaf, "--on=node-1");
   await rowOf(page, leaf).getByText("node-1").waitFor();
   assert.equal(await rowOf(page, leaf).getAttribute("aria-level"), "5");
   await cli("kill", leaf);
@@ -71,7 +71,7 @@ test("the tree follows forks across nodes, and works by keyboard", async (t) => 
 
 test("a machine stays under its template after a move, and while it is paused", async (t) => {
   const [moved, paused] = await children("fork", "base", "--on=node-0", "-n", "2");
-  await cli("move", moved, "--to=node-1");
+  await cli("move", moved, "--on=node-1");
   await cli("pause", paused);
   const page = await stage.open(t, "machines");
   await rowOf(page, paused).waitFor();
@@ -82,12 +82,22 @@ test("a machine stays under its template after a move, and while it is paused", 
 test("the terminal runs a shell and full-screen programs", async (t) => {
   const page = await stage.open(t, `machines/${branch}`, admin);
   const enter = (line) => page.keyboard.type(`${line}\n`);
-  const line = (text) => see(page, ".lines > div", text);
+  const line = (text) => see(page, ".xterm-rows > div", text);
+  const hasLoadedLibrary = () => page.requested.some((url) => url.includes("/vendor/"));
+  await see(page, ".details", branch);
+  assert.equal(hasLoadedLibrary(), false);
   await page.getByRole("tab", { name: "Terminal" }).click();
   await line("#");
-  await enter(`printf '\\033[31m%s\\033[m\\n' '${MARKUP}'`);
-  const red = page.locator(".lines").getByText(MARKUP, { exact: true });
-  assert.equal(await red.evaluate((span) => getComputedStyle(span).color), "rgb(242, 119, 122)");
+  assert.equal(hasLoadedLibrary(), true);
+
+  // xterm.js puts the palette in a style element, and RGB colours in style attributes.
+  await enter(`printf '\\033[31m%s\\n\\033[38;2;1;200;3mgreen\\033[m\\n' '${MARKUP}'`);
+  const red = page.locator(".xterm-rows").getByText(MARKUP, { exact: true });
+  await red.waitFor();
+  await page.waitForFunction(() => {
+    const colours = [...document.querySelectorAll(".xterm-rows span")].map((span) => getComputedStyle(span).color);
+    return colours.includes("rgb(242, 119, 122)") && colours.includes("rgb(1, 200, 3)");
+  });
   await assertNoMarkup(page);
 
   await enter("vi /root/numbers");
@@ -102,9 +112,9 @@ test("the terminal runs a shell and full-screen programs", async (t) => {
   assert.equal(await sh(branch, "cat /root/numbers"), "1\nthree is 3\n4\n5");
 
   await enter("seq 200 | less");
-  await line(/^1$/);
+  await line(/^1\s*$/);
   await page.keyboard.type("G");
-  await line(/^200$/);
+  await line(/^200\s*$/);
   await page.keyboard.type("q");
   await enter("top");
   await line(/PID +PPID/);
@@ -112,19 +122,21 @@ test("the terminal runs a shell and full-screen programs", async (t) => {
   await page.keyboard.press("Control+c");
 
   await page.setViewportSize({ width: 700, height: 500 });
-  await page.waitForFunction(() => document.querySelector(".lines").children.length < 20);
-  await page.getByLabel("Terminal input").evaluate((input) => {
-    const clipboardData = new DataTransfer();
-    clipboardData.setData("text/plain", "echo größe $(stty size)\n");
-    input.dispatchEvent(new ClipboardEvent("paste", { clipboardData }));
-  });
-  await line(new RegExp(`^größe ${await page.locator(".lines > div").count()} \\d+`));
+  await page.waitForFunction(() => document.querySelector(".xterm-rows").children.length < 20);
+  await paste(page, "echo größe $(stty size)\n");
+  await line(new RegExp(`^größe ${await page.locator(".xterm-rows > div").count()} \\d+`));
 
   await page.keyboard.press("Shift+Tab");
   await see(page, "[role=tab]:focus", "Terminal");
   await page.keyboard.press("Enter");
   await enter("exit 3");
   await see(page, "[role=status]", "exited with status 3");
+
+  await page.getByLabel("Screen reader").check();
+  await press(page, "New shell");
+  await see(page, "[role=status]", "Shift+Tab");
+  await enter("echo $((6 * 7))");
+  await see(page, ".xterm [role=listitem]", /^42/);
 });
 
 test("a machine's diff and history are shown", async (t) => {

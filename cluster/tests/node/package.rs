@@ -70,6 +70,7 @@ fn packages_are_reproducible_and_complete() {
         "/usr/share/man/man1/farfork.1.gz",
         "/usr/share/man/man1/farfork-node.1.gz",
         "/usr/share/bash-completion/completions/farfork",
+        "/usr/share/doc/farfork/xterm.js.copyright",
         "/usr/share/farfork/alerts.yml",
         "/usr/share/farfork/grafana.json",
         "/usr/share/farfork/farfork.nft",

@@ -19,7 +19,7 @@ const NODE_COLOURS = 8;
  * @property {Wire.Labels} labels
  * @property {number} createdMs
  * @property {string} [name]
- * @property {string} [template] Without its tenant. Events and older nodes lack it.
+ * @property {string} [template] Without its tenant. Events lack it.
  * @property {string} [node]
  * @property {string} [parent]
  * @property {string} [image] Key of its image. Events lack it, so it is missing until the list is read again.
@@ -384,7 +384,5 @@ const STATE_AFTER = new Map([
 /** @param {Host} node */
 const nameOf = (node) => node.member?.name ?? node.facts?.name ?? undefined;
 
-/** Older nodes report the template only as a client's label. @param {Wire.Machine | Wire.PausedMachine} machine */
-function templateOf({ tenant, labels, template = labels?.["farfork.template"] }) {
-  return template && localName(tenant, template);
-}
+/** @param {Wire.Machine | Wire.PausedMachine} machine */
+const templateOf = ({ tenant, template }) => template && localName(tenant, template);

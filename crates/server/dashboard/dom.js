@@ -59,8 +59,6 @@ function update(old, wanted) {
     const value = wanted.getAttribute(name);
     if (name === "open" || value === old.getAttribute(name)) continue;
     if (value === null) old.removeAttribute(name);
-    // The content security policy forbids setting the attribute itself.
-    else if (name === "style") old.style.cssText = value;
     else old.setAttribute(name, value);
   }
   old.onclick = wanted.onclick;

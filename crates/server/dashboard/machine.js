@@ -116,7 +116,7 @@ function details(cluster, { machine, usage, residency, console }) {
         link("images", image, imageNames(cluster).get(image)),
         residency && `, ${residency.settled_percent}% on this node`,
       ],
-      Size: !!ram && !!vcpus && `${bytes(ram)} of RAM, ${count(vcpus, "vCPU")}`,
+      Size: `${bytes(ram)} of RAM, ${count(vcpus, "vCPU")}`,
       Volumes:
         volumes.length > 0 &&
         volumes.map(({ name, path, mode = "rw" }) => h("div", "", `${name} at `, h("code", "", path), ` (${mode})`)),

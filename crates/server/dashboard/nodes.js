@@ -94,13 +94,8 @@ function nodeCard(cluster, node) {
       [member?.address, member?.role, `v${report.version}`, `up ${duration(report.uptime_ms)}`].filter(Boolean).join(" · "),
     ),
     meter("Machines", report.running, null, number),
-    !!cores && busy !== undefined && cpuLoad(busy / 1000, cores),
-    meter(
-      "Machine memory",
-      memory.used_bytes ?? 0,
-      memory.limit_bytes ?? member?.capacity.memory_bytes ?? memory.total_bytes,
-      bytes,
-    ),
+    cpuLoad(busy / 1000, cores),
+    meter("Machine memory", memory.used_bytes, memory.limit_bytes ?? member?.capacity.memory_bytes ?? memory.total_bytes, bytes),
     memory.available_bytes !== null &&
       meter("Host memory", memory.total_bytes - memory.available_bytes, memory.total_bytes, bytes),
     !!disk && free !== undefined && meter("Disk", disk - free, disk, bytes),

@@ -29,9 +29,9 @@ export const link = (view, id, text) =>
 
 /** @param {Wire.Labels} labels */
 export const labelChips = (labels) =>
-  Object.entries(labels)
-    .filter(([name]) => name !== "farfork.template")
-    .map(([name, value]) => h("span", "chip", `${name}=${name.startsWith("farfork.") ? readableName(value) : value}`));
+  Object.entries(labels).map(([name, value]) =>
+    h("span", "chip", `${name}=${name.startsWith("farfork.") ? readableName(value) : value}`),
+  );
 
 /** Lists the terms that have a value. @param {Record<string, Child>} terms @param {string} [kind] */
 export function facts(terms, kind = "facts") {

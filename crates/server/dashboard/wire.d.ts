@@ -35,9 +35,9 @@ declare namespace Wire {
     forks: number;
     wire_bytes: number;
     served_bytes: number;
-    memory: { total_bytes: number; available_bytes: number | null; used_bytes?: number; limit_bytes?: number };
-    cores?: number;
-    busy_cpu_millis?: number;
+    memory: { total_bytes: number; available_bytes: number | null; used_bytes: number; limit_bytes?: number };
+    cores: number;
+    busy_cpu_millis: number;
     disk_total_bytes?: number;
     disk_free_bytes?: number;
     images: Image[];
@@ -79,8 +79,8 @@ declare namespace Wire {
     id: string;
     name?: string;
     template?: string;
-    memory_bytes?: number;
-    vcpus?: number;
+    memory_bytes: number;
+    vcpus: number;
     volumes?: { name: string; path: string; mode?: string }[];
     image: string;
     image_digest: string | null;
@@ -88,7 +88,7 @@ declare namespace Wire {
     tenant: string;
     parent: string | null;
     state: "running" | "ended";
-    lifecycle?: string;
+    lifecycle: string;
     ended: { reason: string; detail: string } | null;
     created_unix_ms: number;
     first_us: number;

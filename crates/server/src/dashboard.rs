@@ -5,8 +5,11 @@ use axum::response::{IntoResponse, Redirect};
 use axum::routing::get;
 
 /// The page may load and connect to nothing but its own origin, may not be framed, and cannot turn text into markup.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
-                      base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
+///
+/// Inline styles are allowed because xterm.js computes `style` elements and attributes, and supports no nonce.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self'; \
+                      connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+                      require-trusted-types-for 'script'; trusted-types 'none'";
 
 macro_rules! embed {
     ($($name:literal),* $(,)?) => { &[$(($name, include_str!(concat!("../dashboard/", $name)))),*] };
@@ -18,13 +21,13 @@ const FILES: &[(&str, &str)] = embed![
     "cluster.js",
     "diff.js",
     "dom.js",
+    "emulator.js",
     "format.js",
     "history.js",
     "icon.svg",
     "images.js",
     "index.html",
     "jobs.js",
-    "keys.js",
     "latency.js",
     "lineage.js",
     "machine.js",
@@ -32,12 +35,15 @@ const FILES: &[(&str, &str)] = embed![
     "main.js",
     "names.js",
     "nodes.js",
-    "rendition.js",
-    "screen.js",
     "style.css",
     "templates.js",
     "terminal.js",
     "tree.js",
+    "vendor/LICENSE.txt",
+    "vendor/addon-fit.mjs",
+    "vendor/addon-unicode11.mjs",
+    "vendor/xterm.css",
+    "vendor/xterm.mjs",
     "volumes.js",
     "widgets.js",
 ];
@@ -50,6 +56,7 @@ pub(crate) fn files<S: Clone + Send + Sync + 'static>() -> Router<S> {
             Some("html") => "text/html; charset=utf-8",
             Some("css") => "text/css; charset=utf-8",
             Some("svg") => "image/svg+xml",
+            Some("txt") => "text/plain; charset=utf-8",
             _ => "text/javascript; charset=utf-8",
         };
         let headers = [
