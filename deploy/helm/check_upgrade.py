@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -32,6 +33,21 @@ CASES: list[tuple[list[Any], str, str | None]] = [
     ([PENDING, READY, READY], "forceRevision=7", "--set forceRevision=1"),
 ]
 
+LOG_FORMAT = int(re.findall(r'farfork-log-format: "(\d+)"', (CHART / "Chart.yaml").read_text())[0])
+STOP = "kubectl -n default delete statefulset farfork-voter farfork-worker --cascade=foreground"
+BOTH = ["voter", "worker"]
+
+# The installed chart's version and recorded log format, the roles that have a StatefulSet, and a part of the expected error.
+FORMAT_CASES: list[tuple[str, int | None, list[str], str | None]] = [
+    ("1.1.0", LOG_FORMAT, BOTH, None),
+    ("1.0.0", None, BOTH, None if LOG_FORMAT == 7 else STOP),
+    ("0.1.0", None, BOTH, STOP),
+    ("1.1.0", LOG_FORMAT - 1, ["voter"], STOP),
+    ("1.1.0", LOG_FORMAT - 1, ["worker"], STOP),
+    ("1.1.0", LOG_FORMAT - 1, [], None),
+    ("1.1.0", LOG_FORMAT + 1, [], "use a newer chart"),
+]
+
 
 class Api(BaseHTTPRequestHandler):
     objects: dict[str, Any] = {}
@@ -47,7 +63,7 @@ class Api(BaseHTTPRequestHandler):
         pass
 
 
-def cluster_with(pods: list[Any]) -> dict[str, Any]:
+def cluster_with(pods: list[Any], version: str, log_format: int | None, roles: list[str]) -> dict[str, Any]:
     """Returns the API's responses by path."""
     groups = [{"name": name, "versions": [{"groupVersion": f"{name}/v1", "version": "v1"}]} for name in ("apps", "policy")]
     objects: dict[str, Any] = {
@@ -55,15 +71,22 @@ def cluster_with(pods: list[Any]) -> dict[str, Any]:
         "/api": {"versions": ["v1"]},
         "/apis": {"groups": groups},
     }
-    for version, kinds in KINDS.items():
+    for api, kinds in KINDS.items():
         resources = [{"name": f"{kind.lower()}s", "kind": kind, "namespaced": True} for kind in kinds]
-        objects["/api/v1" if version == "v1" else f"/apis/{version}"] = {"groupVersion": version, "resources": resources}
+        objects["/api/v1" if api == "v1" else f"/apis/{api}"] = {"groupVersion": api, "resources": resources}
 
-    objects["/apis/apps/v1/namespaces/default/statefulsets/farfork-voter"] = {
-        "apiVersion": "apps/v1",
-        "kind": "StatefulSet",
-        "spec": {"replicas": len(pods), "template": {"spec": {"securityContext": {}}}},
+    objects["/api/v1/namespaces/default/configmaps/farfork"] = {
+        "apiVersion": "v1",
+        "kind": "ConfigMap",
+        "metadata": {"labels": {"app.kubernetes.io/version": version}},
+        "data": {} if log_format is None else {"log-format": str(log_format)},
     }
+    for role in roles:
+        objects[f"/apis/apps/v1/namespaces/default/statefulsets/farfork-{role}"] = {
+            "apiVersion": "apps/v1",
+            "kind": "StatefulSet",
+            "spec": {"replicas": len(pods), "template": {"spec": {"securityContext": {}}}},
+        }
     for index, pod in enumerate(pods):
         if pod:
             objects[f"/api/v1/namespaces/default/pods/farfork-voter-{index}"] = {"apiVersion": "v1", "kind": "Pod", **pod}
@@ -78,13 +101,23 @@ def main() -> None:
 
     with tempfile.TemporaryDirectory() as home:
         environment = {"PATH": os.environ["PATH"], "HOME": home, "KUBECONFIG": os.devnull}
-        for pods, values, error in CASES:
-            Api.objects = cluster_with(pods)
+
+        def check(case: str, values: str, error: str | None) -> None:
             helm = subprocess.run([*command, "--set", values], env=environment, capture_output=True, text=True)
             is_expected = helm.returncode == 0 if error is None else helm.returncode != 0 and error in helm.stderr
             if not is_expected:
-                sys.exit(f"error: chart: with {values} and the voters {pods}, expected the error {error!r}\n{helm.stderr}")
-    print(f"chart: {len(CASES)} upgrades checked")
+                sys.exit(f"error: chart: with {values} and {case}, expected the error {error!r}\n{helm.stderr}")
+
+        for pods, values, error in CASES:
+            Api.objects = cluster_with(pods, "1.1.0", LOG_FORMAT, BOTH)
+            check(f"the voters {pods}", values, error)
+
+        for version, log_format, roles, error in FORMAT_CASES:
+            Api.objects = cluster_with([READY, READY, READY], version, log_format, roles)
+            # Forcing a revision must not get past this check.
+            check(f"version {version}, log format {log_format} and the roles {roles}", "forceRevision=1", error)
+
+    print(f"chart: {len(CASES) + len(FORMAT_CASES)} upgrades checked")
 
 
 if __name__ == "__main__":

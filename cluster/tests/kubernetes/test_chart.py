@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -212,6 +213,25 @@ def test_uninstall_leaves_only_data_and_a_new_install_continues():
     wait_until(lambda: not farfork_json("ls --paused")["machines"])
     assert_counting()
     guest(farfork("fork kept -q"), "test -s /data/count")
+
+
+def test_new_log_format_is_installed_only_after_all_nodes_have_stopped():
+    newer = shutil.copytree(CHART, LAB / "newer-chart", dirs_exist_ok=True)
+    description = newer / "Chart.yaml"
+    description.write_text(re.sub(r'farfork-log-format: "\d+"', 'farfork-log-format: "200"', description.read_text()))
+    upgrade_to_newer = f"helm upgrade farfork {newer} --reuse-values"
+    with pytest.raises(AssertionError, match="First stop all nodes") as refusal:
+        run(upgrade_to_newer)
+
+    run(re.findall(r"`(kubectl .*?)`", str(refusal.value))[0])
+    assert not get("pods --selector app.kubernetes.io/component")["items"]
+    run(upgrade_to_newer)
+    wait_until(is_rolled_out)
+    wait_until(lambda: not farfork_json("ls --paused")["machines"])
+    assert_counting()
+
+    with pytest.raises(AssertionError, match="use a newer chart"):
+        run(f"helm upgrade farfork {CHART} --reuse-values")
     run("helm uninstall farfork")
     wait_until(lambda: not leftovers())
 

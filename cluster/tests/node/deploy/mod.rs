@@ -10,6 +10,7 @@ mod workflows;
 
 use std::process::Command;
 
+use control::state::format::NEWEST;
 use lab::{cache, run};
 use serde_json::json;
 
@@ -28,6 +29,13 @@ fn playbooks_pass_ansible_lint() {
         .args(["--offline", "--profile", "production", "."])
         .current_dir(format!("{DEPLOY}/ansible"))
         .env("PATH", path));
+}
+
+#[test]
+fn chart_records_the_programs_log_format() {
+    let chart = std::fs::read_to_string(format!("{DEPLOY}/helm/farfork/Chart.yaml")).unwrap();
+    let annotation = format!("farfork-log-format: \"{NEWEST}\"");
+    assert!(chart.lines().any(|line| line.trim() == annotation), "Chart.yaml needs the annotation {annotation}");
 }
 
 /// Runs a check script from `deploy`. The script exits with 77 if a third-party tool is missing.

@@ -50,6 +50,23 @@
 {{- fail "backups.destination is on no lasting volume of extraVolumeMounts, so backups would be lost with their pod" }}
 {{- end }}
 {{- end }}
+{{- /* Nodes of different log formats cannot form a cluster, so a rollout must not change the format. */}}
+{{- $prefix := include "farfork.name" . }}
+{{- with lookup "v1" "ConfigMap" .Release.Namespace $prefix }}
+{{- $new := index $.Chart.Annotations "farfork-log-format" | int }}
+{{- /* The first chart of 1.0.0 does not record its format, which is 7. Earlier charts have older formats, which count as 0. */}}
+{{- $version := dig "metadata" "labels" "app.kubernetes.io/version" "" . }}
+{{- $old := dig "data" "log-format" (ternary 7 0 (eq $version "1.0.0")) . | int }}
+{{- if lt $new $old }}
+{{- fail (printf "the nodes' data has log format %d, which the program of this chart (log format %d) cannot read: use a newer chart" $old $new) }}
+{{- end }}
+{{- $voters := lookup "apps/v1" "StatefulSet" $.Release.Namespace (print $prefix "-voter") }}
+{{- $workers := lookup "apps/v1" "StatefulSet" $.Release.Namespace (print $prefix "-worker") }}
+{{- if and (gt $new $old) (or $voters $workers) }}
+{{- $stop := printf "kubectl -n %s delete statefulset %s-voter %s-worker --cascade=foreground" $.Release.Namespace $prefix $prefix }}
+{{- fail (printf "this chart has log format %d, and the nodes have an older one, so they cannot be upgraded one at a time. First stop all nodes with `%s`, which pauses their machines and keeps their data. Then repeat this upgrade, which starts the nodes and resumes the machines" $new $stop) }}
+{{- end }}
+{{- end }}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (print (include "farfork.name" .) "-voter") }}
 {{- if le (mul 2 $.Values.voters.replicas) (int64 .spec.replicas) }}
 {{- fail (printf "voters.replicas=%v is no majority of the present %v voters, so the cluster would lose its quorum" $.Values.voters.replicas .spec.replicas) }}

@@ -13,6 +13,8 @@ kind: ConfigMap
 metadata: {{- include "farfork.metadata" (list . "") | nindent 2 }}
 data:
   voters: {{ quote .Values.voters.replicas }}
+  # For the checks of the next upgrade.
+  log-format: {{ index .Chart.Annotations "farfork-log-format" | quote }}
 {{- range $role, $set := dict "voter" .Values.voters "worker" .Values.workers }}
 {{- with $ }}
 {{- $isVoter := eq $role "voter" }}
