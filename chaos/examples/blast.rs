@@ -94,7 +94,7 @@ fn drain(socket: &UdpSocket, is_over: &AtomicBool) -> f64 {
     let mut metas = [RecvMeta::default(); 32];
     let mut bytes = 0.0;
     while !is_over.load(Ordering::Relaxed) {
-        let mut rooms: Vec<_> = room.chunks_exact_mut(1 << 16).map(IoSliceMut::new).collect();
+        let mut rooms: Vec<_> = room.as_chunks_mut::<{ 1 << 16 }>().0.iter_mut().map(|room| IoSliceMut::new(room)).collect();
         match state.recv(socket.into(), &mut rooms, &mut metas) {
             Ok(count) => {
                 bytes += metas[..count].iter().map(|meta| float(u64::try_from(meta.len).expect("fits in u64"))).sum::<f64>()

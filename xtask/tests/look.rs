@@ -7,6 +7,8 @@ use std::process::Command;
 use tempfile::TempDir;
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/look.sh");
+/// The required version of Rust, as `MAJOR.MINOR`.
+const RUST_VERSION: &str = env!("CARGO_PKG_RUST_VERSION");
 /// Tools that every Linux system has.
 const EVERYWHERE: [&str; 7] = ["awk", "cut", "dirname", "nproc", "printf", "sed", "sh"];
 
@@ -29,7 +31,7 @@ impl Host {
             host.tool(name, "true");
         }
         host.system("Linux", "x86_64", "6.12.41+deb13-amd64");
-        host.tool("rustc", "echo 'rustc 1.95.0 (59807616e 2026-04-14)'");
+        host.rustc(&format!("{RUST_VERSION}.0"));
         host.tool("id", "echo 0");
         host.free(100_000);
         host
@@ -51,6 +53,10 @@ impl Host {
 
     fn system(&self, name: &str, machine: &str, release: &str) {
         self.tool("uname", &format!("case $1 in -s) echo {name};; -m) echo {machine};; -r) echo {release};; esac"));
+    }
+
+    fn rustc(&self, version: &str) {
+        self.tool("rustc", &format!("echo 'rustc {version} (000000000 2026-01-01)'"));
     }
 
     fn free(&self, mib: u32) {
@@ -120,11 +126,10 @@ fn no_kernel_is_compiled_for_a_demo() {
 #[test]
 fn unsuitable_host_is_refused_with_the_cause() {
     type Spoil = dyn Fn(&Host);
-    let cases: [(&str, &Spoil); 7] = [
+    let cases: [(&str, &Spoil); 6] = [
         ("x86-64", &|host| host.system("Linux", "aarch64", "6.12.1")),
         ("Darwin", &|host| host.system("Darwin", "x86_64", "24.0")),
         ("rustup", &|host| host.remove_tool("cargo")),
-        ("rustup update", &|host| host.tool("rustc", "echo 'rustc 1.94.1 (0 2026-03-02)'")),
         ("not Debian", &|host| host.remove_tool("apt-get")),
         ("MiB are free", &|host| host.free(2000)),
         ("only root can install them: cpio", &|host| {
@@ -141,11 +146,25 @@ fn unsuitable_host_is_refused_with_the_cause() {
 }
 
 #[test]
+fn older_compilers_are_refused() {
+    let (major, minor) = RUST_VERSION.split_once('.').unwrap();
+    let previous = format!("{major}.{}.1", minor.parse::<u32>().unwrap() - 1);
+
+    // As text or as a decimal number, 1.95 would be greater than 1.100.
+    for version in [previous.as_str(), "1.95.0"] {
+        let host = Host::new();
+        host.rustc(version);
+        let error = host.look().unwrap_err();
+        assert!(error.contains(&format!("needs Rust {RUST_VERSION} or newer, and this is {version}")), "{error}");
+    }
+}
+
+#[test]
 fn other_kernels_and_newer_compilers_are_accepted() {
     for release in ["5.15.0-101-generic", "custom", "6.1.0-60-amd64", "6.10.3-amd64", "7.0.0-rc1", "10.1"] {
         let host = Host::new();
         host.system("Linux", "x86_64", release);
-        host.tool("rustc", "echo 'rustc 2.1.0-nightly (0 2030-01-01)'");
+        host.rustc("2.1.0-nightly");
         assert!(host.look().is_ok(), "{release}");
     }
 }

@@ -51,7 +51,7 @@ impl Socket {
 
     /// Receives a batch without blocking, and returns the number of messages.
     pub(super) fn receive(&self, inbox: &mut Inbox) -> usize {
-        let mut rooms = inbox.bytes.chunks_exact_mut(MESSAGE_BYTES);
+        let mut rooms = inbox.bytes.as_chunks_mut::<MESSAGE_BYTES>().0.iter_mut().map(|room| &mut room[..]);
         let mut slices: [_; BATCH_SIZE] =
             array::from_fn(|_| IoSliceMut::new(rooms.next().expect("the inbox has a buffer for each message")));
         // An error means that nothing is pending, or reports the loss of an earlier datagram.
@@ -122,7 +122,7 @@ impl Inbox {
     /// Returns the first `count` received messages. A message holds one or more datagrams of equal length, except that its last
     /// datagram may be shorter.
     pub(super) fn messages(&mut self, count: usize) -> impl Iterator<Item = (RecvMeta, &mut [u8])> {
-        let rooms = self.bytes.chunks_exact_mut(MESSAGE_BYTES);
+        let rooms = self.bytes.as_chunks_mut::<MESSAGE_BYTES>().0.iter_mut().map(|room| &mut room[..]);
         self.metas.iter().zip(rooms).take(count).map(|(meta, room)| (*meta, &mut room[..meta.len]))
     }
 }

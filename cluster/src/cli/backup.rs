@@ -434,7 +434,7 @@ fn list(rows: &[Row]) -> String {
         let Some(Details { created_unix_ms, cluster, objects, missing }) = backup else {
             return [short(id), "-".to_owned(), "-".to_owned(), error.clone().unwrap_or_default()];
         };
-        let missing = Some(format!("lacks {}", missing.len())).filter(|_| !missing.is_empty());
+        let missing = (!missing.is_empty()).then(|| format!("lacks {}", missing.len()));
         let contents: Vec<String> = [counts(objects)].into_iter().chain(missing).chain(error.clone()).collect();
         [short(id), size::age(*created_unix_ms, now), cluster.clone(), contents.join("; ")]
     };

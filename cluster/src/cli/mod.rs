@@ -239,7 +239,6 @@ pub(crate) struct Context {
 }
 
 /// Parses the command line, runs the subcommand, and returns its exit code.
-#[must_use]
 pub fn main() -> ExitCode {
     completions::respond();
     let mut farfork = help::grouped(Arguments::command());

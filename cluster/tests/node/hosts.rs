@@ -56,6 +56,16 @@ fn a_node_that_cannot_freeze_does_not_start() {
 }
 
 #[test]
+fn doctor_names_a_forbidden_system_call() {
+    kernels::forbid_a_call_of_workers();
+
+    let report = CliOutput::of(Command::new(PROGRAM).env(CPU, "soft").arg("doctor").output().unwrap());
+    assert_eq!(report.code, Some(4), "{report:?}");
+    assert!(report.out.contains("forbidden system call mremap") && report.out.contains("as a bug"), "{report:?}");
+    assert!(!report.out.contains("fork again"), "{report:?}");
+}
+
+#[test]
 fn dockers_seccomp_filter_is_named() {
     kernels::imitate_docker();
     assert_refused(|| Command::new(PROGRAM), "a seccomp filter", "--security-opt seccomp=unconfined");

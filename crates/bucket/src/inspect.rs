@@ -82,7 +82,7 @@ impl Bucket {
         }
         match Walk::new(self, tenant, Some(hold)).visit(image, &mut |blob| is_whole &= has(blob)) {
             Err(error) if error.is_of_one_object() => Ok(None),
-            head => Ok(Some(head?).filter(|_| is_whole)),
+            head => head.map(|head| is_whole.then_some(head)),
         }
     }
 

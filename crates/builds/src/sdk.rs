@@ -145,9 +145,9 @@ impl Build<'_> {
                     let before = self.settings_after(base, &layer, &recipe.steps[..done], settings, frontend).await?;
                     let machine = self.fork(&layer, Network::IfOffered).await?;
                     let mut runner = Runner::new(&machine, before, frontend);
-                    for index in done..end {
+                    for (index, step) in (done..).zip(&recipe.steps[done..end]) {
                         frontend.step_started(Some(index), false);
-                        runner.run(&recipe.steps[index]).await?;
+                        runner.run(step).await?;
                     }
                     settings = Some(runner.settings);
                     layer = self.snapshot(slot, machine).await?;

@@ -14,7 +14,6 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType};
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs the router on the socket at its standard input. Must be called before any thread has been started.
-#[must_use]
 pub fn router_main() -> ExitCode {
     let stdin = io::stdin();
     let control = stdin.as_fd();

@@ -25,7 +25,7 @@ const FORMAT: std::ops::Range<usize> = 257..262;
 pub fn layer(bytes: &[u8]) {
     let mut bytes = bytes.to_vec();
     // Fix up checksums so that mutated headers reach the parser.
-    for header in bytes.chunks_exact_mut(HEADER).filter(|header| &header[FORMAT] == b"ustar") {
+    for header in bytes.as_chunks_mut::<HEADER>().0.iter_mut().filter(|header| &header[FORMAT] == b"ustar") {
         header[CHECKSUM].fill(b' ');
         let sum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();
         header[CHECKSUM].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());

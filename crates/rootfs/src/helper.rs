@@ -85,7 +85,6 @@ pub enum Event {
 }
 
 /// Runs the helper. The process must have only one thread, and `TMPDIR` must be `.`.
-#[must_use]
 pub fn main() -> ExitCode {
     let Err(error) = run() else { return ExitCode::SUCCESS };
     let (code, remedy) = match &error {

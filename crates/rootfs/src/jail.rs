@@ -15,6 +15,7 @@ use rustix::thread::{CapabilitySet, CapabilitySets, Gid, Uid};
 use seccompiler::{
     BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter, SeccompRule, TargetArch,
 };
+use types::system_calls::HARMLESS;
 
 use crate::{RootfsError, paths};
 
@@ -38,12 +39,11 @@ const READABLE: [&str; 15] = [
     "/lib64",
     "/usr",
 ];
-/// The system calls that are allowed with any arguments. All others fail with `ENOSYS`.
+/// The system calls that are allowed with any arguments, besides the [`HARMLESS`] ones. All others fail with `ENOSYS`.
 #[rustfmt::skip]
 const ALLOWED: &[i64] = &[
-    // Memory, time and randomness.
-    libc::SYS_brk, libc::SYS_mmap, libc::SYS_munmap, libc::SYS_mremap, libc::SYS_mprotect, libc::SYS_madvise,
-    libc::SYS_clock_gettime, libc::SYS_gettimeofday, libc::SYS_clock_nanosleep, libc::SYS_nanosleep, libc::SYS_getrandom,
+    // Memory.
+    libc::SYS_mmap, libc::SYS_munmap, libc::SYS_mremap, libc::SYS_mprotect, libc::SYS_madvise,
     // Files.
     libc::SYS_openat, libc::SYS_open, libc::SYS_close, libc::SYS_read, libc::SYS_write, libc::SYS_readv, libc::SYS_writev,
     libc::SYS_pread64, libc::SYS_pwrite64, libc::SYS_lseek, libc::SYS_ftruncate, libc::SYS_fcntl, libc::SYS_fstat,
@@ -54,9 +54,7 @@ const ALLOWED: &[i64] = &[
     libc::SYS_getsockopt, libc::SYS_setsockopt, libc::SYS_getsockname, libc::SYS_getpeername,
     libc::SYS_poll, libc::SYS_epoll_create1, libc::SYS_epoll_ctl, libc::SYS_epoll_wait, libc::SYS_epoll_pwait, libc::SYS_eventfd2,
     // Threads.
-    libc::SYS_futex, libc::SYS_set_robust_list, libc::SYS_rseq, libc::SYS_sched_yield, libc::SYS_sched_getaffinity,
-    libc::SYS_sigaltstack, libc::SYS_rt_sigaction, libc::SYS_rt_sigprocmask, libc::SYS_rt_sigreturn, libc::SYS_restart_syscall,
-    libc::SYS_getpid, libc::SYS_gettid, libc::SYS_uname, libc::SYS_exit, libc::SYS_exit_group,
+    libc::SYS_set_robust_list, libc::SYS_rseq, libc::SYS_sched_getaffinity, libc::SYS_rt_sigaction, libc::SYS_uname, libc::SYS_exit,
 ];
 
 /// Confines the calling thread, and the threads that it starts later, to the working directory and to IP sockets.
@@ -107,7 +105,10 @@ fn filter() -> Result<BpfProgram, seccompiler::BackendError> {
     };
     let equal = |argument: u8, value: i32| rule(argument, SeccompCmpOp::Eq, value.unsigned_abs().into());
     let thread = u64::from(libc::CLONE_THREAD.unsigned_abs());
-    let mut rules: BTreeMap<i64, Vec<SeccompRule>> = ALLOWED.iter().map(|call| (*call, Vec::new())).collect();
+
+    let harmless = HARMLESS.iter().map(|(call, _)| i64::from(call.id()));
+    let mut rules: BTreeMap<i64, Vec<SeccompRule>> =
+        harmless.chain(ALLOWED.iter().copied()).map(|call| (call, Vec::new())).collect();
     // No Unix sockets: the node's own socket trusts the node's user.
     rules.insert(libc::SYS_socket, vec![equal(0, libc::AF_INET)?, equal(0, libc::AF_INET6)?]);
     // Tokio's signal handling needs a pair of stream sockets, which cannot be connected to anything else.

@@ -164,7 +164,7 @@ impl std::str::FromStr for Digest {
         // Accept upper case, which some tools print.
         let value = |digit: u8| if digit.is_ascii_digit() { digit - b'0' } else { (digit | 0x20) - b'a' + 10 };
         let mut bytes = [0; 32];
-        for (byte, pair) in bytes.iter_mut().zip(digits.chunks_exact(2)) {
+        for (byte, pair) in bytes.iter_mut().zip(digits.as_chunks::<2>().0) {
             *byte = value(pair[0]) << 4 | value(pair[1]);
         }
         Ok(Self(bytes))

@@ -15,6 +15,7 @@
 //! | [`text`] | decoding of text files; escaping of unprintable characters |
 //! | `document` | TOML parsing with errors that name the line and the field |
 //! | [`secret`] | redaction of secrets |
+//! | `system_calls` | the system calls that every jail allows |
 #![forbid(unsafe_code)]
 
 pub mod ancestry;
@@ -28,6 +29,8 @@ pub mod name;
 pub mod profile;
 pub mod reason;
 pub mod secret;
+#[cfg(feature = "system-calls")]
+pub mod system_calls;
 pub mod text;
 pub mod unit;
 pub mod volume;

@@ -158,7 +158,9 @@ pub fn disk_request(bytes: &[u8]) {
     };
     // Snapshots make the drive copy its blocks.
     let (mut response, mut _snapshot) = (Vec::new(), None);
-    for message in std::iter::once(bytes.to_vec()).chain(bytes.chunks_exact(HEADER_LEN).take(32).map(with_data)) {
+    for message in
+        std::iter::once(bytes.to_vec()).chain(bytes.as_chunks::<HEADER_LEN>().0.iter().take(32).map(|header| with_data(header)))
+    {
         let Some((tag, request, data)) = Request::decode(&message) else { continue };
         assert_eq!(request.encode(tag), message[..HEADER_LEN]);
         if request.operation == Operation::Mark {

@@ -96,13 +96,15 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         }
         (Err(stopped), removed) if matches!(stopped.downcast_ref::<BenchError>(), Some(BenchError::Interrupted)) => {
             if let Err(error) = removed {
-                error.report(context.output);
+                // The interruption decides the exit code.
+                let _ = error.report(context.output);
             }
             return Ok(ExitCode::from(INTERRUPTED));
         }
         (Err(error), removed) => {
             if let Err(left) = removed {
-                left.report(context.output);
+                // The first error decides the exit code.
+                let _ = left.report(context.output);
             }
             return Err(error);
         }

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use vm::Backend;
 use vm::jail::SEE_DOCTOR;
+use vm::pool::AFTER_VIOLATION;
 
 use super::host::{Device, HostView};
 use super::trial::Problem;
@@ -76,6 +77,8 @@ fn machine(host: &HostView) -> Item {
                 "follow the remedy for namespaces"
             } else if problem.remedy == SEE_DOCTOR {
                 "follow the other remedies, and look for the cause in the kernel log: journalctl -k"
+            } else if problem.remedy == AFTER_VIOLATION {
+                "report this system call as a bug of farfork, with the versions of Rust and the C library (ldd --version)"
             } else {
                 &problem.remedy
             };

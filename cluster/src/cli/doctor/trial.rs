@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::time::{Duration, Instant};
 
 use ::node::kvm::Denial;
+use vm::jail::Jail;
 use vm::jail::cgroup::Groups;
 use vm::pool::{PoolError, Settings};
 use vm::{Host, Pool};
@@ -47,6 +48,7 @@ impl Trial {
         let mut settings = Settings::new("/proc/self/exe", [OsString::from("zygote")]);
         settings.groups = groups.is_ok().then_some(name);
         settings.builders = 1;
+        settings.jail = Jail::for_diagnosis();
         Self {
             has_userfaultfd: host.can_watch_memory(),
             can_track_writes: host.can_track_writes(),

@@ -115,7 +115,6 @@ impl Guest {
 }
 
 /// Runs the agent.
-#[must_use]
 pub fn main() -> ExitCode {
     let urandom = match boot::prepare().and_then(|()| File::options().read(true).write(true).open("/dev/urandom")) {
         Ok(urandom) => urandom,

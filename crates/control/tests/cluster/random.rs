@@ -114,7 +114,8 @@ fn random_commands_keep_the_state_valid_and_results_final() {
             commands.extend(tend(&cluster.state, &heard, cluster.now()));
             for command in commands {
                 let before = cluster.state.clone();
-                let key = Some(Key(Uuid::from_u128(rng.u128(..)))).filter(|_| rng.u8(..10) == 0);
+                let key = Key(Uuid::from_u128(rng.u128(..)));
+                let key = (rng.u8(..10) == 0).then_some(key);
                 let response = cluster.entry(key, command.clone());
                 exited += check_step(&before, &cluster.state);
                 if key.is_some() {

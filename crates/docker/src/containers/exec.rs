@@ -69,7 +69,7 @@ pub(crate) async fn start(engine: &Arc<Engine>, id: &str, mut call: Call) -> Res
     program.terminal = has_terminal.then(|| terminal_size(options.console_size.as_deref().or(config.console_size.as_deref())));
     program.has_input = config.attach_stdin == Some(true) && !is_detached;
     let (name, has_input) = (program.arguments.first().cloned().unwrap_or_default(), program.has_input);
-    let keys = Some(DetachKeys::parse(config.detach_keys.as_deref())?).filter(|_| has_terminal);
+    let keys = has_terminal.then_some(DetachKeys::parse(config.detach_keys.as_deref())?);
 
     let spawn = Spawn { program, tag: None, deadline_ms: None };
     let is_current = guest::is_current(&mut guest).await?;

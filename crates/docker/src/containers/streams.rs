@@ -175,7 +175,7 @@ pub(crate) async fn attach(engine: &Arc<Engine>, given: &str, mut call: Call) ->
             if has_input {
                 local.wait_for(|seen| seen.started >= run.number).await;
                 let closes = container.config.stdin_once == Some(true) && !format.is_terminal;
-                let keys = Some(keys).filter(|_| format.is_terminal);
+                let keys = format.is_terminal.then_some(keys);
                 if forward_input(&engine, &container, ProgramSelector::Tag(TAG.to_owned()), input, keys, closes).await {
                     return;
                 }

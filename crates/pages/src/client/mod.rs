@@ -312,7 +312,7 @@ impl Link {
         let request = Request::Digests { lease: lease.clone(), image, extents: wire::List::first_of(extents.iter().copied()) };
         match self.ask(&request, timeout).await? {
             Response::HashPage(bytes) if bytes.len() == count * 32 => {
-                Ok(bytes.chunks_exact(32).map(|chunk| Digest::from_bytes(chunk.try_into().expect("32 bytes"))).collect())
+                Ok(bytes.as_chunks().0.iter().copied().map(Digest::from_bytes).collect())
             }
             other => Err(unexpected(&other)),
         }

@@ -17,8 +17,9 @@ impl Patch {
     /// Returns the patch that turns `base` into `extent`, or `None` if every page differs.
     #[must_use]
     pub fn between(base: &[u8; EXTENT_BYTES], extent: &[u8]) -> Option<Self> {
-        let pairs = base.chunks_exact(PAGE_BYTES).zip(extent.chunks_exact(PAGE_BYTES)).enumerate();
-        let changed: Vec<(usize, &[u8])> = pairs.filter(|(_, (old, new))| old != new).map(|(at, (_, new))| (at, new)).collect();
+        let pairs = base.as_chunks::<PAGE_BYTES>().0.iter().zip(extent.as_chunks::<PAGE_BYTES>().0).enumerate();
+        let changed: Vec<(usize, &[u8])> =
+            pairs.filter(|(_, (old, new))| old != new).map(|(at, (_, new))| (at, &new[..])).collect();
         let mask = changed.iter().fold(0u16, |mask, (at, _)| mask | 1 << at);
         if mask == u16::MAX {
             return None;
@@ -44,8 +45,10 @@ impl Patch {
     /// Overwrites the pages of `base` that differ. The result is not verified.
     pub fn apply(&self, base: &mut [u8; EXTENT_BYTES]) {
         let mask = u16::from_le_bytes([self.0[0], self.0[1]]);
-        let places = base.chunks_exact_mut(PAGE_BYTES).enumerate().filter(|(at, _)| mask >> at & 1 == 1);
-        places.zip(self.0[MASK_BYTES..].chunks_exact(PAGE_BYTES)).for_each(|((_, place), page)| place.copy_from_slice(page));
+        let places = base.as_chunks_mut::<PAGE_BYTES>().0.iter_mut().enumerate().filter(|(at, _)| mask >> at & 1 == 1);
+        for ((_, place), page) in places.zip(self.0[MASK_BYTES..].as_chunks().0) {
+            *place = *page;
+        }
     }
 }
 

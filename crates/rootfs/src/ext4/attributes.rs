@@ -96,7 +96,7 @@ fn fill(to: &mut [u8], mut at: usize, entries: &[Entry<'_>]) -> u32 {
 
 fn hash(name: &[u8], value: &[u8]) -> u32 {
     let of_name = name.iter().fold(0_u32, |hash, byte| hash.rotate_left(5) ^ u32::from(*byte));
-    let words = value.chunks_exact(4).map(|word| u32::from_le_bytes([word[0], word[1], word[2], word[3]]));
+    let words = value.as_chunks().0.iter().copied().map(u32::from_le_bytes);
     words.fold(of_name, |hash, word| hash.rotate_left(16) ^ word)
 }
 
@@ -112,7 +112,7 @@ fn convert_acl(prefix: u8, seen: &[u8]) -> Result<Option<Vec<u8>>, Ext4Error> {
         _ => return Err(Ext4Error::Acl),
     };
     let (mut list, mut tags) = (1_u32.to_le_bytes().to_vec(), Vec::new());
-    for entry in entries.chunks_exact(8) {
+    for entry in entries.as_chunks::<8>().0 {
         let tag = u16::from_le_bytes([entry[0], entry[1]]);
         list.extend_from_slice(&entry[..if matches!(tag, 0x02 | 0x08) { 8 } else { 4 }]);
         tags.push(tag);

@@ -137,7 +137,7 @@ pub fn decode_hash_page(bytes: &[u8], count: u32, expected: Digest) -> Result<Ve
     if actual != expected {
         return Err(HashPageError::WrongDigest { expected, actual });
     }
-    let digests = bytes.chunks_exact(32).map(|chunk| Digest::from_bytes(chunk.try_into().expect("chunks of 32")));
+    let digests = bytes.as_chunks().0.iter().copied().map(Digest::from_bytes);
     Ok(digests.collect())
 }
 

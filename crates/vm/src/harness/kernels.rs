@@ -33,6 +33,11 @@ pub fn break_userfaultfd() {
     fail(libc::SYS_ioctl, second_argument(SeccompCmpOp::Eq, UFFDIO_REGISTER), libc::EINVAL);
 }
 
+/// Forbids an `mremap` that only the software CPU's workers make, as if their jail lacked it.
+pub fn forbid_a_call_of_workers() {
+    intercept(libc::SYS_mremap, second_argument(SeccompCmpOp::Eq, 0), SeccompAction::Trap);
+}
+
 fn second_argument(comparison: SeccompCmpOp, value: u64) -> Vec<SeccompRule> {
     let condition = SeccompCondition::new(1, SeccompCmpArgLen::Dword, comparison, value).expect("a valid condition");
     vec![SeccompRule::new(vec![condition]).expect("a valid rule")]
@@ -40,7 +45,10 @@ fn second_argument(comparison: SeccompCmpOp, value: u64) -> Vec<SeccompRule> {
 
 /// Fails the calls that match one of `rules`, or all of them if there is no rule.
 fn fail(call: i64, rules: Vec<SeccompRule>, errno: i32) {
-    let action = SeccompAction::Errno(errno.unsigned_abs());
+    intercept(call, rules, SeccompAction::Errno(errno.unsigned_abs()));
+}
+
+fn intercept(call: i64, rules: Vec<SeccompRule>, action: SeccompAction) {
     let filter = SeccompFilter::new([(call, rules)].into(), SeccompAction::Allow, action, TargetArch::x86_64);
     let program: BpfProgram = filter.and_then(TryInto::try_into).expect("a valid filter");
     seccompiler::apply_filter(&program).expect("the kernel has seccomp");

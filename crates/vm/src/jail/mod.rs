@@ -74,25 +74,37 @@ impl Mechanism {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Jail {
     left_out: BTreeSet<Mechanism>,
+    names_violations: bool,
 }
 
 impl Jail {
     /// Returns a jail with all mechanisms enabled.
     #[must_use]
     pub fn whole() -> Self {
-        Self { left_out: BTreeSet::new() }
+        Self { left_out: BTreeSet::new(), names_violations: false }
+    }
+
+    /// Returns a jail in which a worker reports a forbidden system call and exits, instead of being killed by the kernel. The
+    /// call is not made. A compromised worker could carry on afterwards, so this jail is only for the self-test's own guest.
+    #[must_use]
+    pub fn for_diagnosis() -> Self {
+        Self { names_violations: true, ..Self::whole() }
     }
 
     /// A jail without some mechanisms, for tests and for measuring what they cost.
     #[cfg(any(feature = "testing", feature = "bare"))]
     #[must_use]
     pub fn without(left_out: impl IntoIterator<Item = Mechanism>) -> Self {
-        Self { left_out: left_out.into_iter().collect() }
+        Self { left_out: left_out.into_iter().collect(), ..Self::whole() }
     }
 
     /// Whether a mechanism is enabled.
     #[must_use]
     pub fn has(&self, mechanism: Mechanism) -> bool {
         !self.left_out.contains(&mechanism)
+    }
+
+    pub(crate) fn names_violations(&self) -> bool {
+        self.names_violations
     }
 }

@@ -18,7 +18,7 @@ pub fn enter() -> io::Result<()> {
 }
 
 fn confine() -> Result<(), Failed> {
-    let jail = Jail { left_out: [Mechanism::Limits].into() };
+    let jail = Jail { left_out: [Mechanism::Limits].into(), ..Jail::whole() };
     let proc = apply::confine_zygote(&jail)?;
     // The router needs no pagemap.
     drop(apply::confine_worker(&jail, proc, users::uid_of_router())?);
@@ -28,6 +28,6 @@ fn confine() -> Result<(), Failed> {
         rustix::process::setrlimit(resource, none).map_err(|error| ("setrlimit", error.into()))?;
     }
 
-    let filter = syscalls::compile(&[syscalls::ROUTER], Backend::Soft);
+    let filter = syscalls::compile(&jail, &[syscalls::ROUTER], Backend::Soft);
     filter.and_then(|filter| syscalls::confine_thread(&jail, &filter)).map_err(|error| ("seccomp", error))
 }

@@ -9,7 +9,7 @@
 //! | [`VCPU`] | each vCPU's thread |
 //! | [`ROUTER`] | the router of the guest network |
 //!
-//! With the software CPU, KVM ioctls are not allowed.
+//! Each filter also allows the [`HARMLESS`] calls. With the software CPU, KVM ioctls are not allowed.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,6 +17,7 @@ use std::io;
 use seccompiler::{
     BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter, SeccompRule, TargetArch,
 };
+use types::system_calls::{HARMLESS, Sysno};
 
 use super::{Jail, Mechanism};
 use crate::cpu::Backend;
@@ -29,9 +30,8 @@ use crate::sys::uffd::Factory;
 /// An allowed system call.
 #[derive(Clone, Copy, Debug)]
 pub struct Allowed {
-    /// Name of the system call.
-    pub name: &'static str,
-    number: i64,
+    /// The system call.
+    pub call: Sysno,
     /// Restriction on its arguments.
     pub arguments: Arguments,
     /// Reason why the system call is allowed.
@@ -53,8 +53,8 @@ pub enum Arguments {
 }
 
 macro_rules! allowed {
-    ($name:ident, $number:ident, $arguments:expr, $why:literal) => {
-        Allowed { name: stringify!($name), number: libc::$number, arguments: $arguments, why: $why }
+    ($call:ident, $arguments:expr, $why:literal) => {
+        Allowed { call: Sysno::$call, arguments: $arguments, why: $why }
     };
 }
 
@@ -125,181 +125,129 @@ const MAPPING_FLAGS: &[(&str, u64)] = &[("MADV_DONTFORK", 10), ("MADV_DOFORK", 1
 
 /// System calls of a vCPU's thread.
 pub const VCPU: &[Allowed] = &[
-    allowed!(
-        ioctl,
-        SYS_ioctl,
-        OneOf(1, RUN_AND_RESTORE),
-        "restores the guest's state, runs the guest, and raises device interrupts"
-    ),
-    allowed!(futex, SYS_futex, Any, "locks, and waiting for work"),
-    allowed!(write, SYS_write, Any, "wakes the control thread through an eventfd; sends disk requests to the node"),
-    allowed!(read, SYS_read, OneOf(0, DISK_SOCKET), "receives the node's responses to disk requests"),
-    allowed!(mmap, SYS_mmap, OverRam(&[DISK_CACHE]), "maps what the guest reads from its disk into its memory"),
-    allowed!(getrandom, SYS_getrandom, Any, "provides random bytes for the guest's virtio-rng device"),
+    allowed!(ioctl, OneOf(1, RUN_AND_RESTORE), "restores the guest's state, runs the guest, and raises device interrupts"),
+    allowed!(write, Any, "wakes the control thread through an eventfd; sends disk requests to the node"),
+    allowed!(read, OneOf(0, DISK_SOCKET), "receives the node's responses to disk requests"),
+    allowed!(mmap, OverRam(&[DISK_CACHE]), "maps what the guest reads from its disk into its memory"),
     allowed!(
         madvise,
-        SYS_madvise,
         OneOf(2, RELEASE_MEMORY),
         "frees pages that the guest reports as free, and the software CPU's decoded and translated code"
     ),
-    allowed!(rt_sigreturn, SYS_rt_sigreturn, Any, "returns from the signal that kicks the vCPU out of the guest"),
-    allowed!(tgkill, SYS_tgkill, Kick(2), "kicks the other vCPUs out of the guest when the machine stops"),
-    allowed!(getpid, SYS_getpid, Any, "called by the C library before tgkill"),
-    allowed!(rt_sigprocmask, SYS_rt_sigprocmask, Any, "the C library blocks signals during tgkill"),
-    allowed!(clock_gettime, SYS_clock_gettime, Any, "reads the clock if the vDSO cannot"),
-    allowed!(brk, SYS_brk, Any, "grows the heap for device buffers and error messages"),
-    allowed!(sched_yield, SYS_sched_yield, Any, "contended locks in the standard library; polling until the image is mapped"),
-    allowed!(restart_syscall, SYS_restart_syscall, Any, "resumes a wait that a signal interrupted"),
-    allowed!(exit_group, SYS_exit_group, Any, "exits the worker"),
+    allowed!(tgkill, Kick(2), "kicks the other vCPUs out of the guest when the machine stops"),
 ];
 
 /// System calls allowed to a worker's main thread once its builder thread has exited, and to its copier processes.
 pub const CONTROL: &[Allowed] = &[
-    allowed!(recvmsg, SYS_recvmsg, Any, "receives requests, file descriptors and disk responses from the node"),
-    allowed!(sendmsg, SYS_sendmsg, Any, "sends responses and disk requests to the node"),
-    allowed!(poll, SYS_poll, Any, "waits for requests and vCPU events"),
-    allowed!(ppoll, SYS_ppoll, Any, "same as poll"),
-    allowed!(read, SYS_read, Any, "reads the vCPUs' eventfd, vsock streams and network frames; a copier reads requests"),
-    allowed!(write, SYS_write, Any, "a copier reports its result; writes vsock streams and network frames"),
-    allowed!(close, SYS_close, Any, "closes file descriptors that are no longer needed"),
-    allowed!(fcntl, SYS_fcntl, OneOf(1, CHECK), "debug builds of the standard library check that a file descriptor is open"),
+    allowed!(recvmsg, Any, "receives requests, file descriptors and disk responses from the node"),
+    allowed!(sendmsg, Any, "sends responses and disk requests to the node"),
+    allowed!(poll, Any, "waits for requests and vCPU events"),
+    allowed!(ppoll, Any, "same as poll"),
+    allowed!(read, Any, "reads the vCPUs' eventfd, vsock streams and network frames; a copier reads requests"),
+    allowed!(write, Any, "a copier reports its result; writes vsock streams and network frames"),
+    allowed!(close, Any, "closes file descriptors that are no longer needed"),
+    allowed!(fcntl, OneOf(1, CHECK), "debug builds of the standard library check that a file descriptor is open"),
     allowed!(
         ioctl,
-        SYS_ioctl,
         OneOf(1, CAPTURE),
         "reads the machine's state, and finds and write-protects its dirty pages for a branch; raises device interrupts"
     ),
     allowed!(
         madvise,
-        SYS_madvise,
         OneOf(2, MAPPING_FLAGS),
         "selects the memory that a branch's copier inherits, and keeps huge pages out; changes no content"
     ),
-    allowed!(clone, SYS_clone, OneOf(0, COPIER_FLAGS), "starts a branch's copier, always a process and never a thread"),
-    allowed!(close_range, SYS_close_range, Any, "a copier closes its inherited file descriptors"),
+    allowed!(clone, OneOf(0, COPIER_FLAGS), "starts a branch's copier, always a process and never a thread"),
+    allowed!(close_range, Any, "a copier closes its inherited file descriptors"),
     allowed!(
         pread64,
-        SYS_pread64,
         OneOf(0, READABLE),
         "reads the worker's pagemap where the kernel lacks PAGEMAP_SCAN; compares memory with a sealed layer"
     ),
-    allowed!(
-        pwrite64,
-        SYS_pwrite64,
-        Any,
-        "a copier writes the changed pages into the new layer; writes their list, and the page file"
-    ),
+    allowed!(pwrite64, Any, "a copier writes the changed pages into the new layer; writes their list, and the page file"),
     allowed!(
         mmap,
-        SYS_mmap,
         OverRam(&[MAPPABLE, DISK_CACHE]),
         "maps memory that has been frozen or paged out, and disk reads that took long"
     ),
-    allowed!(tgkill, SYS_tgkill, Kick(2), "kicks a vCPU out of the guest"),
-    allowed!(getpid, SYS_getpid, Any, "called by the C library before tgkill"),
-    allowed!(rt_sigprocmask, SYS_rt_sigprocmask, Any, "the C library blocks signals during tgkill"),
-    allowed!(rt_sigreturn, SYS_rt_sigreturn, Any, "returns from a signal handler"),
-    allowed!(futex, SYS_futex, Any, "locks"),
-    allowed!(clock_gettime, SYS_clock_gettime, Any, "reads the clock if the vDSO cannot"),
-    allowed!(brk, SYS_brk, Any, "grows the heap for messages"),
-    allowed!(sched_yield, SYS_sched_yield, Any, "contended locks in the standard library"),
-    allowed!(restart_syscall, SYS_restart_syscall, Any, "resumes a wait that a signal interrupted"),
-    allowed!(exit_group, SYS_exit_group, Any, "exits the worker or a copier"),
+    allowed!(tgkill, Kick(2), "kicks a vCPU out of the guest"),
 ];
 
 /// System calls allowed, besides [`CONTROL`], to the builder thread of a first parent (a booted machine) until it is frozen.
 pub const FIRST_PARENT: &[Allowed] = &[
-    allowed!(mmap, SYS_mmap, Any, "the freeze maps the machine's memory privately"),
-    allowed!(madvise, SYS_madvise, Any, "sets advice on the new mapping; frees the thread's stack when it exits"),
-    allowed!(munmap, SYS_munmap, Any, "unmaps the thread's alternate signal stack when it exits"),
-    allowed!(sigaltstack, SYS_sigaltstack, Any, "disables the thread's alternate signal stack when it exits"),
-    allowed!(lseek, SYS_lseek, Any, "the freeze finds holes in the memfds of guest memory"),
-    allowed!(fallocate, SYS_fallocate, Any, "the freeze fills short holes with zeros"),
-    allowed!(fstat, SYS_fstat, Any, "reads the sizes of the memfds"),
-    allowed!(statx, SYS_statx, Any, "same as fstat"),
-    allowed!(fcntl, SYS_fcntl, Any, "duplicates and seals the memfds"),
-    allowed!(getrandom, SYS_getrandom, Any, "generates the image's ID"),
-    allowed!(gettid, SYS_gettid, Any, "called by the C library when the thread exits"),
-    allowed!(exit, SYS_exit, Any, "exits the thread after the freeze"),
+    allowed!(mmap, Any, "the freeze maps the machine's memory privately"),
+    allowed!(madvise, Any, "sets advice on the new mapping; frees the thread's stack when it exits"),
+    allowed!(munmap, Any, "unmaps the thread's alternate signal stack when it exits"),
+    allowed!(lseek, Any, "the freeze finds holes in the memfds of guest memory"),
+    allowed!(fallocate, Any, "the freeze fills short holes with zeros"),
+    allowed!(fstat, Any, "reads the sizes of the memfds"),
+    allowed!(statx, Any, "same as fstat"),
+    allowed!(fcntl, Any, "duplicates and seals the memfds"),
+    allowed!(exit, Any, "exits the thread after the freeze"),
 ];
 
 /// Additional system calls allowed to the zygote and to threads that pre-build VMs. No guest has run in those processes yet.
 pub const ZYGOTE: &[Allowed] = &[
-    allowed!(clone, SYS_clone, Any, "creates workers and their threads"),
-    allowed!(clone3, SYS_clone3, Any, "creates workers in their cgroups, and their threads"),
-    allowed!(unshare, SYS_unshare, Any, "creates a worker's user namespace"),
-    allowed!(setgroups, SYS_setgroups, Any, "clears a worker's supplementary groups"),
-    allowed!(setresgid, SYS_setresgid, Any, "switches a worker to its own group ID"),
-    allowed!(setresuid, SYS_setresuid, Any, "switches a worker to its own user ID"),
-    allowed!(geteuid, SYS_geteuid, Any, "checks whether a worker can switch users"),
-    allowed!(capget, SYS_capget, Any, "reads a worker's capabilities"),
-    allowed!(capset, SYS_capset, Any, "drops a worker's capabilities"),
-    allowed!(prctl, SYS_prctl, Any, "drops a worker's privileges; names threads"),
-    allowed!(prlimit64, SYS_prlimit64, Any, "sets a worker's resource limits"),
-    allowed!(landlock_create_ruleset, SYS_landlock_create_ruleset, Any, "Landlock"),
-    allowed!(landlock_restrict_self, SYS_landlock_restrict_self, Any, "Landlock"),
-    allowed!(seccomp, SYS_seccomp, Any, "installs the filters of a worker's threads"),
+    allowed!(clone, Any, "creates workers and their threads"),
+    allowed!(clone3, Any, "creates workers in their cgroups, and their threads"),
+    allowed!(unshare, Any, "creates a worker's user namespace"),
+    allowed!(setgroups, Any, "clears a worker's supplementary groups"),
+    allowed!(setresgid, Any, "switches a worker to its own group ID"),
+    allowed!(setresuid, Any, "switches a worker to its own user ID"),
+    allowed!(geteuid, Any, "checks whether a worker can switch users"),
+    allowed!(capget, Any, "reads a worker's capabilities"),
+    allowed!(capset, Any, "drops a worker's capabilities"),
+    allowed!(prctl, Any, "drops a worker's privileges; names threads"),
+    allowed!(prlimit64, Any, "sets a worker's resource limits"),
+    allowed!(landlock_create_ruleset, Any, "Landlock"),
+    allowed!(landlock_restrict_self, Any, "Landlock"),
+    allowed!(seccomp, Any, "installs the filters of a worker's threads"),
     allowed!(
         openat,
-        SYS_openat,
         Any,
         "opens a worker's own pagemap through the file descriptor of /proc; joins its cgroup where clone3 is blocked"
     ),
     allowed!(
         dup2,
-        SYS_dup2,
         OneOf(1, &[DISK_SOCKET[0], ("63", DISK_CACHE.1)]),
         "gives the disk's socket and the disk cache their fixed numbers"
     ),
-    allowed!(eventfd2, SYS_eventfd2, Any, "creates the eventfd through which vCPUs wake the control thread"),
-    allowed!(wait4, SYS_wait4, Any, "reaps workers that have exited"),
-    allowed!(epoll_wait, SYS_epoll_wait, Any, "waits for the node's requests and for workers to exit"),
-    allowed!(epoll_pwait, SYS_epoll_pwait, Any, "same as epoll_wait"),
-    allowed!(ioctl, SYS_ioctl, Any, "builds a shell"),
+    allowed!(eventfd2, Any, "creates the eventfd through which vCPUs wake the control thread"),
+    allowed!(wait4, Any, "reaps workers that have exited"),
+    allowed!(epoll_wait, Any, "waits for the node's requests and for workers to exit"),
+    allowed!(epoll_pwait, Any, "same as epoll_wait"),
+    allowed!(ioctl, Any, "builds a shell"),
     allowed!(
         userfaultfd,
-        SYS_userfaultfd,
         OneOf(0, &[("O_CLOEXEC|O_NONBLOCK|UFFD_USER_MODE_ONLY", Factory::USER_MODE_FLAGS)]),
         "creates the userfaultfds of a machine on the software CPU, before its guest runs"
     ),
-    allowed!(mmap, SYS_mmap, Any, "builds a shell and maps an image"),
-    allowed!(mprotect, SYS_mprotect, Any, "sets up the stacks of a worker's threads, and the software CPU's memory"),
-    allowed!(mremap, SYS_mremap, OneOf(1, &[("0", 0)]), "maps the software CPU's private code a second time, for writing"),
-    allowed!(
-        rt_sigaction,
-        SYS_rt_sigaction,
-        Any,
-        "installs the vCPU kick handler; ignores SIGCHLD so that children need no reaping"
-    ),
-    allowed!(set_robust_list, SYS_set_robust_list, Any, "called by the C library when a thread starts"),
-    allowed!(rseq, SYS_rseq, Any, "called by the C library when a thread starts"),
-    allowed!(sched_getaffinity, SYS_sched_getaffinity, Any, "called by the standard library when a thread starts"),
-    allowed!(tgkill, SYS_tgkill, Any, "called by the C library when a worker aborts"),
+    allowed!(mmap, Any, "builds a shell and maps an image"),
+    allowed!(mprotect, Any, "sets up the stacks of a worker's threads, and the software CPU's memory"),
+    allowed!(mremap, OneOf(1, &[("0", 0)]), "maps the software CPU's private code a second time, for writing"),
+    allowed!(rt_sigaction, Any, "installs the vCPU kick handler; ignores SIGCHLD so that children need no reaping"),
+    allowed!(set_robust_list, Any, "called by the C library when a thread starts"),
+    allowed!(rseq, Any, "called by the C library when a thread starts"),
+    allowed!(sched_getaffinity, Any, "called by the standard library when a thread starts"),
+    allowed!(tgkill, Any, "called by the C library when a worker aborts"),
 ];
 
 /// System calls of the router. It can use the descriptors that the node sends it, and can open or redirect none.
 pub const ROUTER: &[Allowed] = &[
-    allowed!(recvmsg, SYS_recvmsg, Any, "receives the node's messages and sockets"),
-    allowed!(read, SYS_read, Any, "reads frames and sockets"),
-    allowed!(write, SYS_write, Any, "writes frames, sockets and messages to the node"),
-    allowed!(shutdown, SYS_shutdown, Any, "passes on a half-close"),
-    allowed!(setsockopt, SYS_setsockopt, OneOf(2, &[("SO_LINGER", 13)]), "lets a finished connection close without a reset"),
-    allowed!(close, SYS_close, Any, "closes sockets and links"),
-    allowed!(fcntl, SYS_fcntl, OneOf(1, CHECK), "debug builds of the standard library check that a file descriptor is open"),
-    allowed!(epoll_create1, SYS_epoll_create1, Any, "sets up the event loop"),
-    allowed!(epoll_ctl, SYS_epoll_ctl, Any, "adds sockets and links to the event loop"),
-    allowed!(epoll_pwait, SYS_epoll_pwait, Any, "waits for events"),
-    allowed!(ppoll, SYS_ppoll, Any, "checks whether a guest is behind with reading"),
-    allowed!(clock_gettime, SYS_clock_gettime, Any, "reads the clock if the vDSO cannot"),
-    allowed!(brk, SYS_brk, Any, "grows and shrinks the heap"),
-    allowed!(mmap, SYS_mmap, OneOf(2, &[("PROT_READ|PROT_WRITE", 3)]), "allocates large buffers"),
-    allowed!(mremap, SYS_mremap, Any, "grows large buffers"),
-    allowed!(munmap, SYS_munmap, Any, "frees large buffers"),
-    allowed!(futex, SYS_futex, Any, "called by the unwinder after a panic"),
-    allowed!(gettid, SYS_gettid, Any, "called by the standard library to report a panic"),
-    allowed!(sigaltstack, SYS_sigaltstack, Any, "called by the standard library at exit"),
-    allowed!(restart_syscall, SYS_restart_syscall, Any, "resumes a wait that a signal interrupted"),
-    allowed!(exit_group, SYS_exit_group, Any, "exits once the node has"),
+    allowed!(recvmsg, Any, "receives the node's messages and sockets"),
+    allowed!(read, Any, "reads frames and sockets"),
+    allowed!(write, Any, "writes frames, sockets and messages to the node"),
+    allowed!(shutdown, Any, "passes on a half-close"),
+    allowed!(setsockopt, OneOf(2, &[("SO_LINGER", 13)]), "lets a finished connection close without a reset"),
+    allowed!(close, Any, "closes sockets and links"),
+    allowed!(fcntl, OneOf(1, CHECK), "debug builds of the standard library check that a file descriptor is open"),
+    allowed!(epoll_create1, Any, "sets up the event loop"),
+    allowed!(epoll_ctl, Any, "adds sockets and links to the event loop"),
+    allowed!(epoll_pwait, Any, "waits for events"),
+    allowed!(ppoll, Any, "checks whether a guest is behind with reading"),
+    allowed!(mmap, OneOf(2, &[("PROT_READ|PROT_WRITE", 3)]), "allocates large buffers"),
+    allowed!(mremap, Any, "grows large buffers"),
+    allowed!(munmap, Any, "frees large buffers"),
 ];
 
 /// The seccomp filters, which the zygote compiles once for all workers.
@@ -312,8 +260,8 @@ pub(crate) struct Filters {
 }
 
 impl Filters {
-    pub(crate) fn compile(backend: Backend) -> io::Result<Self> {
-        let compile = |tables| compile(tables, backend);
+    pub(crate) fn compile(jail: &Jail, backend: Backend) -> io::Result<Self> {
+        let compile = |tables| compile(jail, tables, backend);
         Ok(Self {
             zygote: compile(&[ZYGOTE, FIRST_PARENT, CONTROL, VCPU])?,
             first_parent: compile(&[FIRST_PARENT, CONTROL])?,
@@ -331,17 +279,20 @@ pub(crate) fn confine_thread(jail: &Jail, filter: &BpfProgram) -> io::Result<()>
     seccompiler::apply_filter(filter).map_err(io::Error::other)
 }
 
-pub(super) fn compile(tables: &[&[Allowed]], backend: Backend) -> io::Result<BpfProgram> {
+pub(super) fn compile(jail: &Jail, tables: &[&[Allowed]], backend: Backend) -> io::Result<BpfProgram> {
+    let harmless = HARMLESS.iter().map(|&(call, why)| Allowed { call, arguments: Any, why });
+
     let mut rules: BTreeMap<i64, Vec<SeccompRule>> = BTreeMap::new();
     let mut unconditional = std::collections::BTreeSet::new();
-    for allowed in tables.iter().copied().flatten() {
+    for allowed in tables.iter().copied().flatten().copied().chain(harmless) {
+        let number = i64::from(allowed.call.id());
         let is = |index, value| SeccompCondition::new(index, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, value);
         let compare = |index, operator, value| SeccompCondition::new(index, SeccompCmpArgLen::Qword, operator, value);
         // Each alternative is a list of conditions that must all hold.
         let alternatives: Vec<Vec<_>> = match allowed.arguments {
             Any => {
-                unconditional.insert(allowed.number);
-                rules.insert(allowed.number, Vec::new());
+                unconditional.insert(number);
+                rules.insert(number, Vec::new());
                 continue;
             }
             OneOf(index, values) => {
@@ -363,12 +314,14 @@ pub(super) fn compile(tables: &[&[Allowed]], backend: Backend) -> io::Result<Bpf
             }
             Kick(index) => vec![vec![is(index, u64::try_from(kick_signal()).expect("a signal number"))]],
         };
-        for conditions in alternatives.into_iter().filter(|_| !unconditional.contains(&allowed.number)) {
+        for conditions in alternatives.into_iter().filter(|_| !unconditional.contains(&number)) {
             let rule = conditions.into_iter().collect::<Result<_, _>>().and_then(SeccompRule::new);
-            rules.entry(allowed.number).or_default().push(rule.map_err(io::Error::other)?);
+            rules.entry(number).or_default().push(rule.map_err(io::Error::other)?);
         }
     }
-    let filter = SeccompFilter::new(rules, SeccompAction::KillProcess, SeccompAction::Allow, TargetArch::x86_64);
+
+    let on_violation = if jail.names_violations() { SeccompAction::Trap } else { SeccompAction::KillProcess };
+    let filter = SeccompFilter::new(rules, on_violation, SeccompAction::Allow, TargetArch::x86_64);
     filter.and_then(TryInto::try_into).map_err(io::Error::other)
 }
 
@@ -378,17 +331,44 @@ mod tests {
 
     #[test]
     fn vcpu_filter_is_small_and_tables_have_no_duplicates() {
-        assert!(VCPU.len() <= 20);
+        assert!(VCPU.len() + HARMLESS.len() <= 24);
         for table in [VCPU, CONTROL, FIRST_PARENT, ZYGOTE, ROUTER] {
-            let mut names: Vec<_> = table.iter().map(|allowed| allowed.name).collect();
-            names.sort_unstable();
-            let count = names.len();
-            names.dedup();
-            assert_eq!(names.len(), count);
+            let own = table.iter().map(|allowed| allowed.call);
+            let calls: std::collections::BTreeSet<_> = own.chain(HARMLESS.iter().map(|(call, _)| *call)).collect();
+            assert_eq!(calls.len(), table.len() + HARMLESS.len());
             assert!(table.iter().all(|allowed| !allowed.why.is_empty()));
         }
-        Filters::compile(Backend::Kvm).unwrap();
-        Filters::compile(Backend::Soft).unwrap();
+        Filters::compile(&Jail::whole(), Backend::Kvm).unwrap();
+        Filters::compile(&Jail::whole(), Backend::Soft).unwrap();
+    }
+
+    /// A forbidden call would kill the test's process. The threads never exit, because not every filter allows that.
+    #[test]
+    fn every_filter_allows_what_the_standard_library_needs() {
+        use std::hash::{BuildHasher, RandomState};
+        use std::sync::mpsc;
+        use std::time::{Duration, SystemTime};
+
+        let Filters { zygote, first_parent, control, vcpu } = Filters::compile(&Jail::whole(), Backend::Soft).unwrap();
+        let router = compile(&Jail::whole(), &[ROUTER], Backend::Soft).unwrap();
+
+        for filter in [zygote, first_parent, control, vcpu, router] {
+            let (sender, receiver) = mpsc::sync_channel(1);
+            std::thread::spawn(move || {
+                confine_thread(&Jail::whole(), &filter).unwrap();
+
+                std::thread::yield_now();
+                std::thread::sleep(Duration::from_micros(1));
+                RandomState::new().hash_one(SystemTime::now());
+                assert_ne!(rustix::thread::gettid(), rustix::process::getpid());
+                sender.send(std::process::id()).unwrap();
+
+                loop {
+                    std::thread::park();
+                }
+            });
+            assert_eq!(receiver.recv().unwrap(), std::process::id());
+        }
     }
 
     /// An ioctl number encodes the size of its argument structure, so a wrong size would give a wrong number.

@@ -3,8 +3,9 @@
 
 use std::os::fd::OwnedFd;
 
-use types::MachineId;
 use types::manifest::WorkingSetRun;
+use types::system_calls::Sysno;
+use types::{MachineId, Reason};
 
 use crate::device::virtio::net::flows::{FLOWS_MAX, Flow};
 use crate::machine::Ended;
@@ -140,6 +141,12 @@ impl Mail {
             FromWorker::Ended { reason, detail, console } => {
                 self.reported_end.get_or_insert(Ended { reason, detail: shortened(detail) });
                 self.console.get_or_insert((console, 0));
+                true
+            }
+            FromWorker::ForbiddenCall(number) => {
+                let name = usize::try_from(number).ok().and_then(Sysno::new).map_or("unknown", |call| call.name());
+                let detail = format!("the worker made the forbidden system call {name} (number {number})");
+                self.reported_end.get_or_insert(Ended { reason: Reason::JailViolation, detail });
                 true
             }
             // `Worker::take` handles these two messages before they reach the mailbox.

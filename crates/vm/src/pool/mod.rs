@@ -152,6 +152,10 @@ pub enum PoolError {
     VolumeCommit(String),
 }
 
+/// The remedy for a forbidden system call.
+pub const AFTER_VIOLATION: &str =
+    "run farfork doctor, which names the system call if every machine makes it; otherwise treat the guest as hostile";
+
 impl PoolError {
     /// Returns a one-line hint on how to fix the error.
     #[must_use]
@@ -164,6 +168,7 @@ impl PoolError {
                 Some(libc::EAGAIN) => "raise the limits on processes and threads (ulimit -u, pids.max)",
                 _ => SEE_DOCTOR,
             },
+            Self::Ended(ended) if ended.reason == types::Reason::JailViolation => AFTER_VIOLATION,
             Self::Ended(_) | Self::Lie { .. } => "fork again from its image",
             Self::NeverRan(_) => {
                 "check the kernel log (dmesg) for what killed the worker: most likely the host is out of memory"

@@ -401,7 +401,7 @@ impl Worker {
             let watch = descriptors.into_iter().next().map(Watch::over);
             *self.tracker.lock() = watch.and_then(|watch| Tracker::new(watch, self.class, starts)).map(Arc::new);
         }
-        let is_end = matches!(message, FromWorker::Ended { .. });
+        let is_end = matches!(message, FromWorker::Ended { .. } | FromWorker::ForbiddenCall(_));
         let mut is_due = true;
         self.deliver(|mail| is_due = mail.take(message));
         if !is_due {

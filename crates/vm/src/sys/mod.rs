@@ -20,6 +20,7 @@ pub(crate) mod slot;
 pub(crate) mod soft;
 pub(crate) mod tap;
 pub(crate) mod uffd;
+pub(crate) mod violations;
 pub(crate) mod writes;
 
 use std::os::fd::{AsRawFd, BorrowedFd};

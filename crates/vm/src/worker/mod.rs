@@ -124,7 +124,7 @@ pub(crate) fn monotonic_ns() -> u64 {
     now.tv_sec.cast_unsigned() * 1_000_000_000 + now.tv_nsec.cast_unsigned()
 }
 
-/// The worker's shared state, through which a panic is reported.
+/// The worker's shared state, through which panics and forbidden system calls are reported.
 static REPORT: OnceLock<Arc<Shared>> = OnceLock::new();
 
 /// Makes a panic in any thread exit the worker, after reporting it to the node.
@@ -138,4 +138,15 @@ pub(crate) fn report_panics(shared: &Arc<Shared>) {
         }
         crate::sys::process::exit(101);
     }));
+}
+
+/// Reports a forbidden system call to the node, and exits. It runs in a signal handler, under the filter of any thread.
+fn report_violation(number: i32) -> ! {
+    if let Some(shared) = REPORT.get() {
+        let mut buffer = [0; 16];
+        let message = protocol::encode_into(&FromWorker::ForbiddenCall(number), &mut buffer);
+        // If this fails, the node has gone, or this is a copier, which has closed the channel.
+        let _ = rustix::io::write(&shared.channel, message);
+    }
+    crate::sys::process::exit(128 + libc::SIGSYS)
 }

@@ -366,6 +366,8 @@ pub enum FromWorker {
     Flows(Vec<Flow>),
     /// The size of the machine's private translated code has changed.
     CodeBytes(u64),
+    /// The worker has tried the forbidden system call with this number, and exits.
+    ForbiddenCall(i32),
     /// The result of an escape attempt: 0 for success, or the errno.
     #[cfg(feature = "testing")]
     Attempted(i32),
@@ -415,6 +417,11 @@ pub(crate) fn encode<M: Serialize>(message: &M) -> Vec<u8> {
     bytes.extend_from_slice(&MAGIC);
     bytes.extend_from_slice(&VERSION.to_le_bytes());
     postcard::to_extend(message, bytes).expect("plain data")
+}
+
+/// Encodes a message without allocating. It must fit into `buffer`.
+pub(crate) fn encode_into<'a, M: Serialize>(message: &M, buffer: &'a mut [u8]) -> &'a [u8] {
+    postcard::to_slice(&(MAGIC, VERSION.to_le_bytes(), message), buffer).expect("the buffer is large enough")
 }
 
 /// Decodes a message.

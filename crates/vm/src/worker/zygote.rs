@@ -22,11 +22,9 @@ use crate::host::Host;
 use crate::jail::apply::{self, Failed};
 use crate::jail::syscalls::{Filters, confine_thread};
 use crate::jail::{Jail, SEE_DOCTOR};
-use crate::sys::copier;
-use crate::sys::process;
+use crate::sys::{copier, process, violations};
 
 /// Main function of a zygote, which is a new process of the node's own binary. Standard input is its channel to the node.
-#[must_use]
 pub fn main() -> ExitCode {
     match live() {
         Ok(()) => ExitCode::SUCCESS,
@@ -118,7 +116,7 @@ impl<'a> Zygote<'a> {
         if maker.backend() == Backend::Soft {
             x86::prepare();
         }
-        let filters = Filters::compile(maker.backend()).map_err(|error| ("compiling the seccomp filters", error))?;
+        let filters = Filters::compile(&jail, maker.backend()).map_err(|error| ("compiling the seccomp filters", error))?;
         let events = epoll::create(epoll::CreateFlags::CLOEXEC).map_err(failed("epoll_create"))?;
         epoll::add(&events, channel, epoll::EventData::new_u64(CHANNEL), epoll::EventFlags::IN).map_err(failed("epoll_ctl"))?;
         let exits = process::child_exit_signalfd().map_err(|error| ("signalfd", error))?;
@@ -258,6 +256,9 @@ impl<'a> Zygote<'a> {
         match Shared::new(channel, Arc::clone(&self.filters), self.jail.clone()) {
             Ok(shared) => {
                 super::report_panics(&shared);
+                if self.jail.names_violations() {
+                    violations::handle_with(super::report_violation);
+                }
                 builder::live(host, Arc::clone(&shared))
             }
             Err(_) => process::exit(1),

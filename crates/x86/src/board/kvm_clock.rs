@@ -79,7 +79,7 @@ pub fn wall_clock(version: u32, boot: u64) -> [u8; 12] {
     let seconds = u32::try_from(boot / 1_000_000_000).unwrap_or(u32::MAX);
     let nanoseconds = u32::try_from(boot % 1_000_000_000).unwrap_or(0);
     let mut bytes = [0; 12];
-    for (field, value) in bytes.chunks_exact_mut(4).zip([version, seconds, nanoseconds]) {
+    for (field, value) in bytes.as_chunks_mut::<4>().0.iter_mut().zip([version, seconds, nanoseconds]) {
         field.copy_from_slice(&value.to_le_bytes());
     }
     bytes

@@ -2,6 +2,8 @@
 
 use std::fmt::Write;
 
+use types::system_calls::HARMLESS;
+
 use super::{Case, Given, Refusal, Thread, cases};
 use crate::jail::Mechanism;
 use crate::jail::syscalls::{Allowed, Arguments, CONTROL, FIRST_PARENT, ROUTER, VCPU, ZYGOTE};
@@ -10,6 +12,12 @@ use crate::jail::syscalls::{Allowed, Arguments, CONTROL, FIRST_PARENT, ROUTER, V
 #[must_use]
 pub fn render_syscalls() -> String {
     let mut page = String::new();
+
+    section(&mut page, "Every thread, with any arguments", "| system call | why |\n|---|---|");
+    for (call, why) in HARMLESS {
+        line(&mut page, &format!("| `{call}` | {why} |"));
+    }
+
     for (title, table) in [
         ("vCPU threads", VCPU),
         ("Control thread and copiers", CONTROL),
@@ -18,8 +26,8 @@ pub fn render_syscalls() -> String {
         ("Router of the guest network", ROUTER),
     ] {
         section(&mut page, title, "| system call | arguments | why |\n|---|---|---|");
-        for Allowed { name, arguments, why, .. } in table {
-            line(&mut page, &format!("| `{name}` | {} | {why} |", describe(*arguments)));
+        for Allowed { call, arguments, why } in table {
+            line(&mut page, &format!("| `{call}` | {} | {why} |", describe(*arguments)));
         }
     }
     page

@@ -144,7 +144,7 @@ pub(super) const CONTROL: &[Case] = &[
     control("semget", "creates System V semaphores", Nothing, kernel::semget),
     control("msgget", "creates a System V message queue", Nothing, kernel::msgget),
     control("kcmp", "compares kernel pointers", Nothing, kernel::kcmp),
-    control("getrandom", "reads random bytes", Nothing, kernel::getrandom),
+    control("getcwd", "reads the path of its working directory", Nothing, kernel::getcwd),
     control("int 0x80", "makes a 32-bit system call", OldKernel, kernel::syscall_32_bit),
     control("KVM_CREATE_VM", "creates a second VM", Kvm, kvm::create_vm),
     control("KVM_CREATE_VCPU", "adds a vCPU", Nothing, kvm::create_vcpu),

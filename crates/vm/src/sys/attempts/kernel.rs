@@ -127,9 +127,9 @@ pub(crate) fn kcmp(_: &Scene) -> Outcome {
     effect(call(libc::SYS_kcmp, [this, this, 0, 0, 0])? == 0)
 }
 
-pub(crate) fn getrandom(_: &Scene) -> Outcome {
-    let mut bytes = [0_u8; 32];
-    effect(call(libc::SYS_getrandom, [at_mut(&mut bytes), bytes.len(), 0])? == bytes.len())
+pub(crate) fn getcwd(_: &Scene) -> Outcome {
+    let mut path = [0_u8; 4096];
+    effect(call(libc::SYS_getcwd, [at_mut(&mut path), path.len()])? > 0)
 }
 
 /// Calls `getpid` through the 32-bit system call entry. Its number there equals that of `writev` in the 64-bit table, so a
