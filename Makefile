@@ -53,6 +53,8 @@ ENDURANCE_ARGS ?=
 PROGRESS := ./deploy/progress.sh
 # Installing mostly waits for downloads, so it runs beside the compiler.
 PREPARE = $(MAKE) --no-print-directory --jobs=2
+# Runs a step outside that limit of two jobs. Cargo looks for make's job server in both variables.
+UNLIMITED := env -u MAKEFLAGS -u MFLAGS
 # `setup-web` installs Node.js here if that of the host is too old.
 NODE_BIN := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/farfork/nodejs/bin
 CARGO_HOME ?= $(HOME)/.cargo
@@ -72,13 +74,12 @@ demo: ## start three nodes, build a Python template on one, run 300 tasks across
 	@$(MAKE) --no-print-directory --jobs=2 demo-guest demo-program
 	@./deploy/demo.sh
 
-# The parts of `guest` and `build` that the demo needs. MAKEFLAGS is unset so that their make and cargo are not limited to two
-# jobs.
+# The parts of `guest` and `build` that the demo needs.
 demo-guest:
-	@env -u MAKEFLAGS ./deploy/guest/build.sh $$(./deploy/look.sh kernel) agent base python >/dev/null
+	@$(UNLIMITED) ./deploy/guest/build.sh $$(./deploy/look.sh kernel) agent base python >/dev/null
 
 demo-program:
-	@env -u MAKEFLAGS $(PROGRESS) "compiling farfork" cargo build --profile quick --package farfork
+	@$(UNLIMITED) $(PROGRESS) "compiling farfork" cargo build --profile quick --package farfork
 	@# Link to it from the release path, unless a release build exists.
 	@mkdir -p "$${CARGO_TARGET_DIR:-target}/release" && cd "$${CARGO_TARGET_DIR:-target}/release" && \
 		{ [ -e farfork ] || ln -sfn ../quick/farfork farfork; }
@@ -100,21 +101,20 @@ test-all: setup-build ## run `test` and `test-integrations` in one pass (what CI
 	@$(PREPARE) integration-inputs integration-programs
 	@cargo xtask test all --lint
 
-# MAKEFLAGS is unset so that the make and cargo of these steps are not limited to two jobs.
 test-inputs:
-	@env -u MAKEFLAGS $(MAKE) --no-print-directory setup-test setup-python guest
-	@./deploy/guest/build.sh test-debian >/dev/null
+	@$(UNLIMITED) $(MAKE) --no-print-directory setup-test setup-python guest
+	@$(UNLIMITED) ./deploy/guest/build.sh test-debian >/dev/null
 
 test-programs: setup-lint
-	cargo fmt --all --check
-	@env -u MAKEFLAGS cargo xtask verify
-	@env -u MAKEFLAGS cargo xtask compile
+	$(UNLIMITED) cargo fmt --all --check
+	@$(UNLIMITED) cargo xtask verify
+	@$(UNLIMITED) cargo xtask compile
 
 integration-inputs: test-inputs
-	@env -u MAKEFLAGS $(MAKE) --no-print-directory setup setup-deploy setup-sdks check-python check-web check-workflows check-chart sandboxes
+	@$(UNLIMITED) $(MAKE) --no-print-directory setup setup-deploy setup-sdks check-python check-web check-workflows check-chart sandboxes
 
 integration-programs: test-programs
-	@env -u MAKEFLAGS ./cluster/tests/released.sh $(LAST_RELEASE) >/dev/null
+	@$(UNLIMITED) ./cluster/tests/released.sh $(LAST_RELEASE) >/dev/null
 
 test-deploy: setup setup-deploy guest ## run only the package and playbook tests, on systemd hosts in namespaces
 	cargo nextest run --workspace --all-features -E 'package(farfork) and test(/^(deploy|package)::/)'

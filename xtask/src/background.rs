@@ -19,7 +19,8 @@ impl Background {
         let log = root.join(format!("target/{name}.log"));
         let output = File::create(&log)?;
         let mut nice = crate::cargo::command("nice");
-        nice.args(["-n", "19"]).arg(command.get_program()).args(command.get_args()).current_dir(root).env_remove("MAKEFLAGS");
+        nice.args(["-n", "19"]).arg(command.get_program()).args(command.get_args()).current_dir(root);
+        nice.env_remove("MAKEFLAGS").env_remove("MFLAGS");
         nice.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
         let child = nice.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).spawn().context(name)?;
         Ok(Self { name, child, log })
