@@ -1,6 +1,7 @@
 //! The data directories of earlier releases move into the store, and their templates and paused machines work on this build.
 
 use std::fs;
+use std::mem::DropGuard;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -14,7 +15,10 @@ use super::{in_time, sh};
 use crate::builds::docker::docker_sh;
 use crate::cluster::stage::Cluster;
 use crate::stored::{Archive, Stored};
-use crate::support::{Node, PROGRAM, eventually, ids};
+use crate::support::{CliOutput, Node, PROGRAM, eventually, ids};
+
+/// The flags of a node whose guests have private networks.
+const ROUTER: [&str; 2] = ["--guest-router", "--guest-dns=127.0.0.1:5353"];
 
 /// The data directory of a node at 127.0.0.1:7117, as a release wrote it.
 struct Release {
@@ -33,27 +37,53 @@ const SECOND: Release = Release {
     archive: concat!(env!("CARGO_MANIFEST_DIR"), "/tests/node/linux/data-1edf0eb.tar.zst"),
     written_s: 1_798_275_600,
 };
+/// Commit 34b0956, on 2026-12-29, on the software CPU. The archive also contains an exported template.
+const THIRD: Release = Release {
+    archive: concat!(env!("CARGO_MANIFEST_DIR"), "/tests/node/linux/data-34b0956.tar.zst"),
+    written_s: 1_798_569_000,
+};
 /// Commit dc1729b2, on 2027-01-01, on the software CPU. The archive also contains a backup of the cluster.
 const FOURTH: Release = Release {
     archive: concat!(env!("CARGO_MANIFEST_DIR"), "/tests/node/linux/data-dc1729b2.tar.zst"),
     written_s: 1_798_789_800,
 };
+/// Commit 33600026, version 1.0.0, on 2027-01-07, on the software CPU. The archive also contains a backup of the cluster.
+const FIFTH: Release = Release {
+    archive: concat!(env!("CARGO_MANIFEST_DIR"), "/tests/node/linux/data-33600026.tar.zst"),
+    written_s: 1_799_357_400,
+};
+/// Three nodes of `farfork up` of that commit, which have preserved their machines.
+const FIFTH_CLUSTER: Release = Release {
+    archive: concat!(env!("CARGO_MANIFEST_DIR"), "/tests/node/linux/data-33600026-cluster.tar.zst"),
+    written_s: 1_799_401_200,
+};
 
 impl Release {
-    fn unpack(&self) -> TempDir {
+    fn extract(&self) -> TempDir {
         let home = tempfile::tempdir().unwrap();
         let mut unpack = Command::new("tar");
         unpack.args(["--use-compress-program", "zstd --long=27", "-xf", self.archive, "--directory"]).arg(home.path());
         assert!(unpack.status().unwrap().success());
+        home
+    }
+
+    /// Extracts the archive of a single node, with its data directory where [`Node`] expects it.
+    fn unpack(&self) -> TempDir {
+        let home = self.extract();
         fs::rename(home.path().join("farfork"), home.path().join("data")).unwrap();
         home
     }
 
-    fn start(&self, network: &Network, home: TempDir, more: &[&str]) -> Node {
+    /// Returns a command for the program, whose clock shows the time of the release.
+    fn program(&self, network: &Network) -> Command {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
         let mut command = network.host(0).command(PROGRAM);
         command.env("FARFORK_TEST_CLOCK_SECONDS", (i128::from(self.written_s) - i128::from(now)).to_string());
-        Node::start_by(command, home, &[&["--cpu=soft", "--listen=127.0.0.1:7117"], more].concat())
+        command
+    }
+
+    fn start(&self, network: &Network, home: TempDir, more: &[&str]) -> Node {
+        Node::start_by(self.program(network), home, &[&["--cpu=soft", "--listen=127.0.0.1:7117"], more].concat())
     }
 
     /// Migrates the directory with a node that is killed twice, and checks that every image is unchanged. Returns the node.
@@ -137,13 +167,36 @@ fn real_templates_and_paused_machines_of_the_second_release_run() {
     let child = ids(&node.json(&["fork", "checkpoint"])["children"]).remove(0);
     assert_eq!(sh(&node, &child, "cat /root/note"), "kept in a snapshot");
 
-    let job = node.json(&["job", "ls"])["jobs"][0].take();
-    let results = node.cli(&["job", "results", job["id"].as_str().unwrap()]).out;
-    assert_eq!(Some(results.lines().count() as u64), job["counts"]["succeeded"].as_u64(), "{results}");
+    assert_job_has_its_results(&node);
     node.json(&["template", "import", "imported", node.path().join("base.img").to_str().unwrap()]);
     let script = r#"printf %s "$FARFORK_INPUT" | cat - "$FARFORK_INPUT_FILE""#;
     let said = node.cli(&["run", "imported", "--input", "$(a)", "--quiet", "--", "sh", "-c", script]);
     assert_eq!(serde_json::from_str::<Value>(&said.out).unwrap()["stdout"], "$(a)$(a)", "{said:?}");
+}
+
+#[test]
+fn real_data_directory_and_export_of_the_third_release_run() {
+    let network = Network::new("thirddir", 1).unwrap();
+    if let Some(why) = network.why_shared() {
+        return println!("SKIPPED: {why}");
+    }
+    let node = THIRD.start(&network, THIRD.unpack(), &[]);
+    in_time("the node serves its templates", || node.cli(&["explain", "mounted"]).code == Some(0));
+
+    node.json(&["resume", "567deca6"]);
+    assert_eq!(sh(&node, "567deca6", "cat /root/note"), "two");
+    node.json(&["rollback", "567deca6"]);
+    assert_eq!(sh(&node, "567deca6", "cat /root/note"), "one");
+
+    let child = ids(&node.json(&["fork", "mounted"])["children"]).remove(0);
+    assert_eq!(sh(&node, &child, "echo $(cat /data/answer) $(cat /data/more)"), "42 43");
+    assert_job_has_its_results(&node);
+
+    node.json(&["template", "import", "imported", node.path().join("base.fft").to_str().unwrap()]);
+    for template in ["derived", "imported"] {
+        let reader = ids(&node.json(&["fork", template, "--volume", "home:/data:ro"])["children"]).remove(0);
+        assert_eq!(sh(&node, &reader, "cat /data/file"), "written");
+    }
 }
 
 #[test]
@@ -211,6 +264,92 @@ fn real_branch_of_a_released_template_is_reset_at_its_next_send() {
     assert_eq!([&branch, &parent].map(|machine| sh(&node, machine, &send)), ["read", "read two"]);
 }
 
+#[test]
+fn real_data_directory_of_the_fifth_release_runs() {
+    let network = Network::new("fifthdir", 1).unwrap();
+    if let Some(why) = network.why_shared() {
+        return println!("SKIPPED: {why}");
+    }
+    let node = FIFTH.start(&network, FIFTH.unpack(), &ROUTER);
+
+    in_time("the preserved machine runs again", || node.cli(&["exec", "kept", "true"]).code == Some(0));
+    assert_eq!(sh(&node, "kept", "cat /root/note"), "kept through a stop");
+    assert_fifth_release_runs(&node);
+}
+
+#[test]
+fn real_backup_of_the_fifth_release_is_restored() {
+    let home = FIFTH.unpack();
+    let path = |name: &str| home.path().join(name).to_str().unwrap().to_owned();
+    let mut cluster = Cluster::unstarted("fifth", 1);
+    cluster.node_args.push("--cpu=soft".to_owned());
+    cluster.node_args.extend(ROUTER.map(str::to_owned));
+    let cluster = cluster.joined(1);
+    let node = cluster.node(0);
+
+    node.json(&["backup", "verify", &path("backup"), "--passphrase-file", &path("ca-passphrase")]);
+    node.json(&["restore", &path("backup"), "--passphrase-file", &path("ca-passphrase"), "--take-over"]);
+    assert_fifth_release_runs(node);
+}
+
+#[test]
+fn real_local_cluster_of_the_fifth_release_resumes_its_machines() {
+    let network = Network::new("fifthup", 1).unwrap();
+    if let Some(why) = network.why_shared() {
+        return println!("SKIPPED: {why}");
+    }
+    let home = FIFTH_CLUSTER.extract();
+    let farfork = |arguments: &[&str]| {
+        let mut command = FIFTH_CLUSTER.program(&network);
+        command.current_dir(home.path()).env("FARFORK_CONFIG", home.path().join("config.toml"));
+        CliOutput::of(command.args(arguments).output().unwrap())
+    };
+    let note = |machine: &str| farfork(&["exec", machine, "cat", "/root/note"]).out.trim().to_owned();
+
+    let _down = DropGuard::new((), |()| drop(farfork(&["down", "--purge", "--data", "cluster"])));
+    let up = farfork(&["up", "--data", "cluster"]);
+    assert_eq!(up.code, Some(0), "{up:?}");
+
+    for machine in ["m1", "m2", "m3"] {
+        in_time("the preserved machine runs again", || note(machine) == machine);
+    }
+
+    let rollback = farfork(&["rollback", "m1"]);
+    assert_eq!(rollback.code, Some(0), "{rollback:?}");
+    assert_eq!(note("m1"), "before");
+}
+
+/// Uses the paused machine, its checkpoints, the template, the volume, the group, its snapshot and the job.
+fn assert_fifth_release_runs(node: &Node) {
+    node.json(&["resume", "work"]);
+    assert_eq!(sh(node, "work", "cat /root/note"), "three");
+    for (checkpoint, note) in [("e26408d6", "two"), ("409b9f34", "one")] {
+        node.json(&["rollback", "work", checkpoint]);
+        assert_eq!(sh(node, "work", "cat /root/note"), note);
+    }
+
+    let reader = ids(&node.json(&["fork", "box", "--volume", "home:/data:ro"])["children"]).remove(0);
+    assert_eq!(sh(node, &reader, "cat /data/file"), "written");
+
+    node.json(&["network", "resume", "shop"]);
+    assert_eq!(sh(node, "app", "wget -qO- http://db"), "stock");
+
+    let copy = node.json(&["network", "fork", "seeded"]);
+    let members = copy["copies"][0]["members"].as_array().unwrap_or_else(|| panic!("{copy}"));
+    assert_eq!(members.len(), 2, "{copy}");
+    for member in members {
+        assert_eq!(sh(node, member["machine"].as_str().unwrap(), "wget -qO- http://db"), "stock");
+    }
+
+    assert_job_has_its_results(node);
+}
+
+fn assert_job_has_its_results(node: &Node) {
+    let job = node.json(&["job", "ls"])["jobs"][0].take();
+    let results = node.cli(&["job", "results", job["id"].as_str().unwrap()]).out;
+    assert_eq!(Some(results.lines().count() as u64), job["counts"]["succeeded"].as_u64(), "{results}");
+}
+
 /// Uses the paused machine, its checkpoint, the template, the volume, the job and Docker's records.
 fn assert_fourth_release_runs(node: &Node) {
     node.json(&["resume", "work"]);
@@ -220,9 +359,7 @@ fn assert_fourth_release_runs(node: &Node) {
     let reader = ids(&node.json(&["fork", "box", "--volume", "home:/data:ro"])["children"]).remove(0);
     assert_eq!(sh(node, &reader, "cat /data/file"), "written");
 
-    let job = node.json(&["job", "ls"])["jobs"][0].take();
-    let results = node.cli(&["job", "results", job["id"].as_str().unwrap()]).out;
-    assert_eq!(Some(results.lines().count() as u64), job["counts"]["succeeded"].as_u64(), "{results}");
+    assert_job_has_its_results(node);
 
     // The stored container runs beside its agent, as it did. A new one from the stored image is PID 1.
     let script = "docker start -a counter; docker start counter; docker wait counter; \
