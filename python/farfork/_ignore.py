@@ -1,6 +1,5 @@
-"""The rules of a `.dockerignore` file, as in `crates/dockerfile/src/ignore.rs`."""
+"""The rules of a `.dockerignore` file. `crates/dockerfile/tests/dockerignore.json` has the cases that all clients must pass."""
 
-import glob
 import itertools
 import posixpath
 import re
@@ -8,6 +7,16 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ._text import read_text
+
+# `**` with its slash, a character class, an escaped character, or any other character.
+TOKEN = re.compile(r"\*\*/?|\[(?:\\.|[^\\\]])*\]|\\.|.")
+# A character or a range in a class.
+MEMBER = re.compile(r"(\\.|.)(?:-(\\.|.))?")
+# `**` followed by plain text, as in `**.log`.
+SUFFIX = re.compile(r"\*\*[^/*?\[\]\\][^*?\[\]\\]*")
+# Syntax with which a component may match a slash.
+SPANNING = re.compile(r"\*\*|[\[\\]")
+WILDCARDS = {"**": "(?:.*/)?", "**/": "(?:.*/)?", "*": "[^/]*", "?": "[^/]"}
 
 
 @dataclass(frozen=True)
@@ -17,7 +26,7 @@ class Rule:
     whole: re.Pattern[str]
     """Matches a path and everything below it."""
     leading: list[re.Pattern[str]]
-    """The components before any `**`."""
+    """The components before the first that may match a slash."""
 
 
 class Ignore:
@@ -26,12 +35,15 @@ class Ignore:
     def __init__(self, file: Path | None) -> None:
         self._rules: list[Rule] = []
         for number, line in enumerate(re.split("[\r\n]", read_text(file)) if file else (), 1):
-            pattern = posixpath.normpath("/" + line.strip().removeprefix("!").strip()).lstrip("/")
-            if pattern and not line.startswith("#"):
-                try:
-                    self._rules.append(_compile(pattern, excludes=not line.strip().startswith("!")))
-                except ValueError:
-                    raise ValueError(f"{file}:{number}: invalid pattern {pattern}") from None
+            if "\0" in line:
+                raise ValueError(f"{file}:{number}: the line contains a NUL character: save the file as UTF-8")
+            if line.startswith("#") or not line.strip():
+                continue
+
+            try:
+                self._rules.append(_compile(line.strip()))
+            except (ValueError, re.error):
+                raise ValueError(f"{file}:{number}: invalid pattern {line.strip()}") from None
 
     def excludes(self, path: str) -> bool:
         return next((rule.excludes for rule in reversed(self._rules) if rule.whole.fullmatch(path)), False)
@@ -42,27 +54,34 @@ class Ignore:
         return any(all(map(re.fullmatch, rule.leading, names)) for rule in self._rules if not rule.excludes)
 
 
-def _compile(pattern: str, *, excludes: bool) -> Rule:
-    # Docker lets `**` cross directories also at the start of a name, as in `**.log`.
-    parts = re.sub(r"(^|/)\*\*(?=[^/])", r"\1**/*", pattern).split("/")
-    directories = "".join("(?:.*/)?" if part == "**" else _component(part) + "/" for part in parts[:-1])
-    whole = directories + (".*" if parts[-1] == "**" else _component(parts[-1])) + "(?:/.*)?"
-    leading = [re.compile(_component(part)) for part in itertools.takewhile(lambda part: part != "**", parts)]
-    return Rule(excludes, re.compile(whole, re.DOTALL), leading)
+def _compile(line: str) -> Rule:
+    if line == "!":
+        raise ValueError("an exception needs a pattern")
+    pattern = posixpath.normpath(line.removeprefix("!").strip()).lstrip("/")
+
+    whole = re.compile(_translate(pattern) + "(?:/.*)?", re.DOTALL)
+    components = itertools.takewhile(lambda component: not SPANNING.search(component), pattern.split("/"))
+    return Rule(not line.startswith("!"), whole, [re.compile(_translate(component)) for component in components])
 
 
-def _component(pattern: str) -> str:
-    """Converts the pattern for one component of a path to a regular expression."""
-    pattern = re.sub(r"\\(.?)|\[\^", lambda found: "[!" if found[0] == "[^" else glob.escape(found[1] or "\\"), pattern)
-    return re.sub(r"\*+|\[(?:!.|[^!])[^\]]*\]|.", lambda found: _token(found[0]), pattern)
+def _translate(pattern: str) -> str:
+    """Converts a pattern to a regular expression."""
+    if SUFFIX.fullmatch(pattern):
+        return ".*" + re.escape(pattern.removeprefix("**"))
+
+    tokens = TOKEN.findall(pattern)
+    sources = [_translate_token(token) for token in tokens]
+    if tokens[-1:] == ["**"]:
+        sources[-1] = ".*"
+    return "".join(sources)
 
 
-def _token(token: str) -> str:
-    if token == "[":
-        raise ValueError("unclosed character class")
-    if token[0] != "[":
-        return {"*": "[^/]*", "?": "[^/]"}.get(token[0], re.escape(token))
-    is_negated = token[1] == "!"
-    ranges = [(low, high or low) for low, high in re.findall("(.)(?:-(.))?", token[1 + is_negated : -1])]
-    members = "".join(f"{re.escape(low)}-{re.escape(high)}" for low, high in ranges if low <= high)
-    return f"[^/{members}]" if is_negated else f"(?!/)[/{members}]"
+def _translate_token(token: str) -> str:
+    if token in ("[", "[]", "[^]", "\\"):
+        raise ValueError("incomplete class or escape")
+    if not token.startswith("["):
+        return WILDCARDS.get(token) or re.escape(token[-1])
+
+    opening = "[^" if token.startswith("[^") else "["
+    members = MEMBER.findall(token[len(opening) : -1])
+    return opening + "".join(f"{re.escape(low[-1])}-{re.escape((high or low)[-1])}" for low, high in members) + "]"

@@ -1,15 +1,25 @@
-/** The rules of a `.dockerignore` file, as in `crates/dockerfile/src/ignore.rs`. */
+/** The rules of a `.dockerignore` file. `crates/dockerfile/tests/dockerignore.json` has the cases that all clients must pass. */
 
 import { posix } from "node:path";
 
 import { readText } from "./text.js";
+
+/** `**` with its slash, a character class, an escaped character, or any other character. */
+const TOKEN = /\*\*\/?|\[(?:\\.|[^\\\]])*\]|\\.|./gsu;
+/** A character or a range in a class. */
+const MEMBER = /(\\.|.)(?:-(\\.|.))?/gsu;
+/** `**` followed by plain text, as in `**.log`. */
+const SUFFIX = /^\*\*(?!\/)[^*?[\]\\]+$/;
+/** Syntax with which a component may match a slash. */
+const SPANNING = /\*\*|[[\\]/;
+const WILDCARDS: Record<string, string> = { "**": "(?:.*/)?", "**/": "(?:.*/)?", "*": "[^/]*", "?": "[^/]" };
 
 interface Rule {
   /** False for an exception, which is written with `!`. */
   excludes: boolean;
   /** Matches a path and everything below it. */
   whole: RegExp;
-  /** The components before any `**`. */
+  /** The components before the first that may match a slash. */
   leading: RegExp[];
 }
 
@@ -19,12 +29,14 @@ export class Ignore {
 
   constructor(file: string | undefined) {
     for (const [index, line] of (file ? readText(file).split(/[\r\n]/) : []).entries()) {
-      const pattern = posix.resolve("/", line.trim().replace(/^!/, "").trim()).slice(1);
-      if (!pattern || line.startsWith("#")) continue;
+      const place = `${file}:${index + 1}`;
+      if (line.includes("\0")) throw new TypeError(`${place}: the line contains a NUL character: save the file as UTF-8`);
+      if (line.startsWith("#") || !line.trim()) continue;
+
       try {
-        this.#rules.push(compile(pattern, !line.trim().startsWith("!")));
+        this.#rules.push(compile(line.trim()));
       } catch {
-        throw new TypeError(`${file}:${index + 1}: invalid pattern ${pattern}`);
+        throw new TypeError(`${place}: invalid pattern ${line.trim()}`);
       }
     }
   }
@@ -40,40 +52,38 @@ export class Ignore {
   }
 }
 
-function compile(pattern: string, excludes: boolean): Rule {
-  // Docker lets `**` cross directories also at the start of a name, as in `**.log`.
-  const parts = pattern.replace(/(^|\/)\*\*(?=[^/])/g, "$1**/*").split("/");
-  const sources = parts.map((part, at) => {
-    if (at === parts.length - 1) return part === "**" ? ".*" : component(part);
-    return part === "**" ? "(?:.*/)?" : `${component(part)}/`;
-  });
-  const leading = parts.includes("**") ? parts.slice(0, parts.indexOf("**")) : parts;
-  const anchored = (source: string) => new RegExp(`^${source}$`, "su");
-  return { excludes, whole: anchored(`${sources.join("")}(?:/.*)?`), leading: leading.map(component).map(anchored) };
+function compile(line: string): Rule {
+  if (line === "!") throw new SyntaxError("an exception needs a pattern");
+  const pattern = posix.normalize(line.replace(/^!/, "").trim()).replace(/^\/|\/$/g, "");
+
+  const whole = anchored(`${translate(pattern)}(?:/.*)?`);
+  const components = pattern.split("/");
+  const spanning = components.findIndex((component) => SPANNING.test(component));
+  const leading = spanning < 0 ? components : components.slice(0, spanning);
+  return { excludes: !line.startsWith("!"), whole, leading: leading.map(translate).map(anchored) };
 }
 
-/** Converts the pattern for one component of a path to a regular expression. */
-function component(pattern: string): string {
-  const glob = pattern.replace(/\\(.?)|\[\^/gsu, (found, escaped: string) =>
-    found === "[^" ? "[!" : (escaped || "\\").replace(/[*?[]/, "[$&]"),
-  );
-  return glob.replace(/\*+|\[(?:!.|[^!])[^\]]*\]|./gsu, token);
+function anchored(source: string): RegExp {
+  return new RegExp(`^${source}$`, "su");
 }
 
-function token(text: string): string {
-  if (text === "[") throw new SyntaxError("unclosed character class");
-  if (text.startsWith("*")) return "[^/]*";
-  if (!text.startsWith("[")) return text === "?" ? "[^/]" : literal(text);
-  const isNegated = text[1] === "!";
-  const ranges = [...text.slice(isNegated ? 2 : 1, -1).matchAll(/(.)(?:-(.))?/gsu)];
-  const members = ranges.map(([, low = "", high = low]) => (codeOf(low) <= codeOf(high) ? `${literal(low)}-${literal(high)}` : ""));
-  return `(?!/)[${isNegated ? "^" : ""}${members.join("")}]`;
+/** Converts a pattern to a regular expression. */
+function translate(pattern: string): string {
+  if (SUFFIX.test(pattern)) return `.*${RegExp.escape(pattern.slice("**".length))}`;
+
+  return pattern.replace(TOKEN, (token, at: number) => (pattern.slice(at) === "**" ? ".*" : translateToken(token)));
 }
 
+function translateToken(token: string): string {
+  if (["[", "[]", "[^]", "\\"].includes(token)) throw new SyntaxError("incomplete class or escape");
+  if (!token.startsWith("[")) return WILDCARDS[token] ?? literal(token);
+
+  const opening = token.startsWith("[^") ? "[^" : "[";
+  const members = token.slice(opening.length, -1).replace(MEMBER, (_, low: string, high = low) => `${literal(low)}-${literal(high)}`);
+  return `${opening}${members}]`;
+}
+
+/** Converts a character, which may be escaped. */
 function literal(character: string): string {
-  return `\\u{${codeOf(character).toString(16)}}`;
-}
-
-function codeOf(character: string): number {
-  return character.codePointAt(0) ?? 0;
+  return RegExp.escape(character.replace(/^\\/, ""));
 }

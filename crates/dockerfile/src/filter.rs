@@ -40,7 +40,11 @@ fn with_parents(context: &Context, source: &str) -> Result<Vec<Selected>, Contex
 /// Returns rules that exclude exactly what a pattern matches.
 pub(crate) fn matching(pattern: &str) -> Result<Ignore, ContextError> {
     // The slash keeps a leading `!` from being read as an exception.
-    rules([format!("/{pattern}").as_str()])
+    let rule = format!("/{pattern}");
+
+    // Unlike a rule, a source of `COPY` may negate a class with `!`, and its `**` also matches whatever `*` does.
+    let rule = rule.replace("[!", "[^");
+    rules([rule.as_str(), rule.replace("**", "*").as_str()])
 }
 
 fn rules<'a>(patterns: impl IntoIterator<Item = &'a str>) -> Result<Ignore, ContextError> {

@@ -3,7 +3,7 @@
 use glob::Pattern;
 
 /// Maximum size of a pattern, in bytes.
-const PATTERN_BYTES_MAX: usize = 4096;
+pub(crate) const PATTERN_BYTES_MAX: usize = 4096;
 
 /// Returns the components of a path without `.` and `..`. A `..` at the root is dropped.
 pub(crate) fn components(path: &str) -> Vec<&str> {

@@ -271,13 +271,50 @@ fn tree(names: &[&str]) -> tempfile::TempDir {
 #[test]
 fn only_needed_files_that_are_not_ignored_are_packed() {
     let directory = tree(&["a.log", "a.txt", "docs/a.md", "docs/keep/b.md", "src/a.log", "src/deep/a.tmp", "src/main"]);
-    let ignore = "# comment\r\n*.log\r\n**/*.tmp\r\n/docs/\r\n!docs/keep\r\n";
-    assert_eq!(files(&packed(directory.path(), &["."], ignore)), ["a.txt", "docs/keep/b.md", "src/a.log", "src/main"]);
     assert_eq!(files(&packed(directory.path(), &["*.txt", "./src/m*"], "")), ["a.txt", "src/main"]);
-    assert_eq!(files(&packed(directory.path(), &["."], "*\n!src\n**.log\n**/deep")), ["src/main"]);
+    assert_eq!(files(&packed(directory.path(), &["[!b]**.t?t"], "")), ["a.txt"]);
     assert_eq!(files(&packed(directory.path(), &["**/*.md"], "")), ["docs/a.md", "docs/keep/b.md"]);
-    let missing = packed(directory.path(), &["."], ignore).select("a.log").unwrap_err();
+    let missing = packed(directory.path(), &["."], "*.log").select("a.log").unwrap_err();
     assert!(missing.to_string().contains(".dockerignore"), "{missing}");
+}
+
+#[test]
+fn dockerignore_passes_the_cases_shared_with_the_clients() {
+    #[derive(serde::Deserialize)]
+    struct Table {
+        cases: Vec<Case>,
+    }
+
+    #[derive(Default, serde::Deserialize)]
+    #[serde(default, deny_unknown_fields)]
+    struct Case {
+        name: String,
+        rules: String,
+        excluded: Vec<String>,
+        kept: Vec<String>,
+        invalid_line: Option<usize>,
+    }
+
+    let table: Table = serde_json::from_str(include_str!("../tests/dockerignore.json")).unwrap();
+    for Case { name, rules, excluded, mut kept, invalid_line } in table.cases {
+        assert_eq!(Ignore::parse(&rules).err().map(|error| error.line), invalid_line, "{name}");
+        if invalid_line.is_some() {
+            continue;
+        }
+
+        let names: Vec<&str> = excluded.iter().chain(&kept).map(String::as_str).collect();
+        let directory = tree(&names);
+        let mut found = files(&packed(directory.path(), &["."], &rules));
+
+        found.sort();
+        kept.sort();
+        assert_eq!(found, kept, "{name}");
+    }
+}
+
+#[test]
+fn dockerignore_with_nul_is_refused() {
+    assert_eq!(Ignore::parse("a\nb\0").unwrap_err().line, 2);
 }
 
 #[test]
