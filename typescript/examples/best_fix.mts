@@ -1,9 +1,7 @@
 // Tries three fixes for a failing test, each in a branch of the working machine, and merges the one that passes.
 // Copy this file into a project that has the package `farfork` (docs/guide/typescript.md), and run:
 //
-//   npm install typescript @types/node
-//   npx tsc --target es2022 --module nodenext --lib es2023,esnext.disposable --types node best_fix.mts
-//   node best_fix.mjs [TEMPLATE]
+//   node best_fix.mts [TEMPLATE]
 
 import { Client, type Machine } from "farfork";
 

@@ -3,10 +3,17 @@
 import { existsSync } from "node:fs";
 import { homedir } from "node:os";
 
+import { parse } from "smol-toml";
+
 import { readText } from "./text.js";
-import { parseToml } from "./toml.js";
 
 const UP_CONTEXT = "farfork-up";
+
+/** The part of a contexts file that is used here. Nothing has validated it. */
+interface Config {
+  current?: unknown;
+  contexts?: Record<string, { socket?: unknown }>;
+}
 
 /** Returns FARFORK_SOCKET, or else the default socket if it exists, or else the socket of `farfork up`. */
 export function defaultAddress(): string {
@@ -18,11 +25,16 @@ export function defaultAddress(): string {
 /** Returns the socket of the context that `farfork up` has added, if that is the current one. */
 function socketOfUp(): string | undefined {
   const { FARFORK_CONFIG, XDG_CONFIG_HOME } = process.env;
+  const path = FARFORK_CONFIG || `${XDG_CONFIG_HOME || `${homedir()}/.config`}/farfork/config.toml`;
+
+  let config: Config;
   try {
-    const lookUp = parseToml(readText(FARFORK_CONFIG || `${XDG_CONFIG_HOME || `${homedir()}/.config`}/farfork/config.toml`));
-    const socket = lookUp("contexts", UP_CONTEXT, "socket");
-    return lookUp("current") === UP_CONTEXT && !socket?.includes("://") ? socket : undefined;
+    config = parse(readText(path));
   } catch {
+    // The error is not reported, since it may quote a token.
     return undefined;
   }
+
+  const socket = config.contexts?.[UP_CONTEXT]?.socket;
+  return config.current === UP_CONTEXT && typeof socket === "string" && !socket.includes("://") ? socket : undefined;
 }

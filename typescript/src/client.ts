@@ -21,8 +21,6 @@ export interface ForkOptions extends Terms, JoinOptions, SourceOptions {
 export interface PrepareOptions extends SourceOptions, Cancellable {
   /** The owner; by default the caller's tenant. */
   tenant?: string;
-  /** @deprecated Use `ramBytes`. */
-  memoryBytes?: number;
 }
 
 export interface UsageOptions {
@@ -105,8 +103,8 @@ export class Client {
 
   /** Returns a template for `fork` and `submit`, made once from `docker://IMAGE` or from a template of another size. */
   async prepare(source: string, options: PrepareOptions = {}): Promise<string> {
-    const { tenant, signal, ramBytes = options.memoryBytes } = options;
-    return (await build(this.#api, { ...requestFor(source, { ...options, ramBytes }), tenant }, { signal })).template;
+    const { tenant, signal } = options;
+    return (await build(this.#api, { ...requestFor(source, options), tenant }, { signal })).template;
   }
 
   /** Builds a template from an image, a Dockerfile or another template, like `farfork template build`. Returns its full name. */
@@ -283,7 +281,7 @@ export class Client {
   async #resolveCheckpoint(source: string, signal: AbortSignal | undefined): Promise<string> {
     const digits = idDigits(source);
     if (!digits) return source;
-    // Older nodes and those outside a cluster have no list of objects.
+    // A node outside a cluster has no list of objects.
     const { objects } = await this.#api.call("get", "/v1/store/objects", { signal }).catch(() => ({ objects: [] }));
     if (objects.some(({ name }) => name.split("/").at(-1) === source)) return source;
     const found = objects.filter(({ kind, name }) => kind === "checkpoint" && name.endsWith(digits));

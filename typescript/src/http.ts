@@ -76,8 +76,7 @@ export class Api {
 
   /** Sends a request, and returns the parsed response. */
   async call<M extends Method, P extends Route<M>>(method: M, route: P, request: Request<paths[P][M]>): Promise<Answer<paths[P][M]>> {
-    const pieces = [];
-    for await (const piece of this.bytes(method, route, request)) pieces.push(piece);
+    const pieces = await Array.fromAsync(this.bytes(method, route, request));
     return JSON.parse(Buffer.concat(pieces).toString());
   }
 

@@ -75,8 +75,7 @@ export class Job implements AsyncIterable<TaskResult> {
 
   /** Waits for all results, and returns them in the order of the inputs. */
   async results(options: Cancellable = {}): Promise<TaskResult[]> {
-    const results = [];
-    for await (const result of this.follow(options)) results.push(result);
+    const results = await Array.fromAsync(this.follow(options));
     return results.sort((one, other) => one.task - other.task);
   }
 

@@ -243,7 +243,7 @@ export class Machine implements AsyncDisposable {
 
   /** Replaces the machine's private networks. `network` opens or closes its way out, which by default stays as it is. */
   async setNetworks(join: string[], { aliases, network }: { aliases?: string[]; network?: boolean } = {}): Promise<void> {
-    const body = { networks: joinsOf({ join, aliases }) ?? [], has_way_out: network };
+    const body = { networks: joinsOf({ join, aliases }), has_way_out: network };
     this.privateAddress = (await this.#api.call("post", "/v1/machines/{id}/networks", { path: this.#path, body })).address ?? undefined;
   }
 
@@ -457,9 +457,8 @@ function firstResultOf(outcome: Schemas["ExecAnswer"] | FarforkError): FirstResu
   return { status: signal ? -signal : (status ?? NOT_RUN_STATUS), stdout, stderr, timedOut: outcome.timed_out, truncated };
 }
 
-/** Omits `from_cwd` unless it is set, because older nodes reject it. */
 function fileQuery(path: string, { user = "", fromCwd }: FileOptions) {
-  return { path, user, from_cwd: fromCwd || undefined };
+  return { path, user, from_cwd: fromCwd };
 }
 
 function programFields(command: Command, { env, cwd, user = "", stdin }: ProgramOptions): Schemas["ExecRequest"] {

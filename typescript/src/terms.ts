@@ -40,8 +40,6 @@ export interface Terms extends Resources, Cancellable {
   labels?: Record<string, string>;
   lifetimeMs?: number;
   atEnd?: Schemas["AtEnd"];
-  /** @deprecated Use `memoryLimitBytes`. */
-  limitBytes?: number;
   publish?: string[];
   /** Time to wait for room, if a quota is reached or the cluster is full. */
   waitMs?: number;
@@ -73,13 +71,10 @@ export function resourceFields({ network, allow, deny, volumes, cpuLimit, diskRa
 }
 
 export function forkFields(given: Terms & JoinOptions): Schemas["BranchRequest"] {
-  const { name, on, network, labels, publish } = given;
+  const { name, env, on, network, labels, publish } = given;
   const networks = joinsOf(given);
-  const terms = { labels, publish, networks, lifetime_ms: given.lifetimeMs, at_end: given.atEnd, ...resourceFields(given, !!networks) };
-  // Older nodes refuse `name`, `env` and `exec`, so they are sent only if given.
-  const env = Object.keys(given.env ?? {}).length ? given.env : undefined;
-  const limit = given.memoryLimitBytes ?? given.limitBytes;
-  return { name, env, exec: firstCommand(given), on, network, terms, limit_bytes: limit, wait_ms: given.waitMs };
+  const terms = { labels, publish, networks, lifetime_ms: given.lifetimeMs, at_end: given.atEnd, ...resourceFields(given, networks.length > 0) };
+  return { name, env, exec: firstCommand(given), on, network, terms, limit_bytes: given.memoryLimitBytes, wait_ms: given.waitMs };
 }
 
 function firstCommand({ command, user, timeoutMs }: Terms): Schemas["ExecRequest"] | undefined {
@@ -88,12 +83,11 @@ function firstCommand({ command, user, timeoutMs }: Terms): Schemas["ExecRequest
   return undefined;
 }
 
-export function joinsOf({ join = [], aliases = [] }: JoinOptions): Schemas["NetworkJoin"][] | undefined {
+export function joinsOf({ join = [], aliases = [] }: JoinOptions): Schemas["NetworkJoin"][] {
   if (!Array.isArray(join) || !Array.isArray(aliases)) throw new TypeError("join and aliases must be arrays");
   if (aliases.length && !join.length) throw new TypeError("aliases need join");
 
-  // Older nodes refuse `networks`, even if it is empty.
-  return join.length ? join.map((name) => ({ name, aliases })) : undefined;
+  return join.map((name) => ({ name, aliases }));
 }
 
 export function mountOf(volume: string): Schemas["VolumeMount"] {

@@ -1,13 +1,13 @@
-// Tests of farfork's TypeScript client. `test_typescript.py` compiles them against the installed package.
+// Tests of farfork's TypeScript client. `test_typescript.py` checks their types, and runs them against the installed package.
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { randomBytes } from "node:crypto";
 import { once } from "node:events";
-import { createReadStream, mkdirSync, readFileSync, statSync, symlinkSync, writeFileSync } from "node:fs";
+import { createReadStream, mkdirSync, mkdtempSync, readdirSync, readFileSync, symlinkSync, writeFileSync } from "node:fs";
 import http from "node:http";
 import net from "node:net";
-import { dirname, resolve } from "node:path";
+import { dirname, relative, resolve } from "node:path";
 import { test } from "node:test";
 import { setTimeout } from "node:timers/promises";
 
@@ -63,6 +63,25 @@ async function fakeNode() {
   };
   await once(server.listen("fake.sock"), "listening");
   return fake;
+}
+
+/** Returns the files that a build sends from a context with these files. */
+async function packed(names: string[], rules: string | Buffer): Promise<string[]> {
+  const context = mkdtempSync("context-");
+  for (const name of names) {
+    mkdirSync(dirname(`${context}/${name}`), { recursive: true });
+    writeFileSync(`${context}/${name}`, "**");
+  }
+  writeFileSync("Dockerfile", "FROM scratch\n");
+  writeFileSync("Dockerfile.dockerignore", rules);
+
+  using fake = await fakeNode();
+  await fake.client.buildTemplate("app", { context, dockerfile: "Dockerfile" });
+
+  const unpacked = mkdtempSync("unpacked-");
+  execFileSync("tar", ["-xC", unpacked], { input: fake.context });
+  const files = readdirSync(unpacked, { recursive: true, withFileTypes: true }).filter((entry) => entry.isFile());
+  return files.map((file) => relative(unpacked, `${file.parentPath}/${file.name}`)).sort();
 }
 
 test("programs, files and errors", async () => {
@@ -190,7 +209,7 @@ test("volumes, jobs and builds", async () => {
   await sleeping.cancel();
   assert.equal((await sleeping.results())[0].reason, "KILLED");
   // `test_client.py` has built this size already.
-  await using larger = (await client.fork(await client.prepare("py", { memoryBytes: 320 << 20 }))).at(0);
+  await using larger = (await client.fork(await client.prepare("py", { ramBytes: 320 << 20 }))).at(0);
   assert.ok(Number((await larger.run("free -m | awk '/Mem/ { print $2 }'")).stdout) > 256);
   await assert.rejects(client.deriveTemplate("derived", "py", { warm: "exit 3" }), /exited with status 3/);
 });
@@ -235,12 +254,12 @@ test("groups of machines on a network", async () => {
   await client.removeNetwork("grouped");
 });
 
-test("networks are sent only if joined", async () => {
+test("aliases apply to all joined networks", async () => {
   using fake = await fakeNode();
   await fake.client.fork("py", { join: [], aliases: [] });
   await fake.client.fork("py", { join: ["a"], aliases: ["db"], allow: ["example.com"] });
   const [plain, joined] = fake.requests;
-  assert.ok(!("networks" in plain.terms));
+  assert.deepEqual(plain.terms.networks, []);
   assert.deepEqual(joined.terms.networks, [{ name: "a", aliases: ["db"] }]);
 
   await assert.rejects(fake.client.fork("py", { aliases: ["db"] }), /aliases need join/);
@@ -298,12 +317,11 @@ test("requests for container images", async () => {
   const login = { host: "registry.test", user: "ann", password: "password" };
   const credentials = { "registry.test": { user: "ann", secret: "password" } };
   fake.refusals = 1;
-  await fake.client.fork(image, { vcpus: 2, diskBytes: 1 << 30, login, pull: true, tenant: "red", waitMs: 60_000, limitBytes: 1 << 20 });
+  await fake.client.fork(image, { vcpus: 2, diskBytes: 1 << 30, login, pull: true, tenant: "red", waitMs: 60_000, memoryLimitBytes: 1 << 20 });
   const [, build, fork] = fake.requests.splice(0);
   assert.deepEqual(build, { from: { image }, vcpus: 2, disk_bytes: 1 << 30, credentials, pull: true, tenant: "red" });
   assert.deepEqual([fork.from, fork.tenant, fork.limit_bytes], [{ template: "cache.1" }, "red", 1 << 20]);
   assert.deepEqual(fork.terms.labels, { "farfork.template": image });
-  assert.ok(!("name" in fork || "env" in fork || "exec" in fork));
 
   const limits = { memoryLimitBytes: 1 << 20, maxParallel: 2, outputLimitBytes: 9 };
   await fake.client.submit(image, 1, { command: "true", ramBytes: 1 << 30, ...limits, nodeLabels: { zone: "a" } });
@@ -348,25 +366,29 @@ test("a Dockerfile is built", async () => {
   await client.removeTemplate("built");
 });
 
-test(".dockerignore", async () => {
-  using fake = await fakeNode();
-  for (const name of ["*", "a.log", "a.txt", "docs/a.md", "docs/keep/b.md", "src/a.log", "src/deep/a.tmp", "src/main"]) {
-    mkdirSync(dirname(`context/${name}`), { recursive: true });
-    writeFileSync(`context/${name}`, "");
+test(".dockerignore", async (context) => {
+  const { cases } = JSON.parse(readFileSync("dockerignore.json", "utf8"));
+  for (const { name, rules, excluded, kept, invalid_line: invalidLine } of cases) {
+    await context.test(name, async () => {
+      if (invalidLine) await assert.rejects(packed([], rules), new RegExp(`dockerignore:${invalidLine}: invalid pattern`));
+      else assert.deepEqual(await packed([...excluded, ...kept], rules), kept.toSorted());
+    });
   }
-  writeFileSync("context/.dockerignore", "**");
-  writeFileSync("Dockerfile", "FROM scratch\n");
-  const packed = async (rules: string) => {
-    writeFileSync("Dockerfile.dockerignore", `${rules}\n.dockerignore`);
-    await fake.client.buildTemplate("app", { context: "context", dockerfile: "Dockerfile" });
-    const names = execFileSync("tar", ["-t"], { input: fake.context, encoding: "utf8" }).split("\n");
-    const files = names.filter((name) => name && statSync(`context/${name}`).isFile());
-    return files.map((name) => name.slice("./".length)).join(" ");
-  };
-  assert.equal(await packed("\ufeff*.log\r\n#*\r\n**/*.tmp\r\n/docs/\r\n!docs/keep"), "* a.txt docs/keep/b.md src/a.log src/main");
-  assert.equal(await packed("*\n!src\n**.log\n**/deep"), "src/main");
-  assert.equal(await packed("\\*\n?.[^l]*\n./x/../[c-e]ocs\nsrc/**\n ! src/m*"), "a.log src/main");
-  await assert.rejects(packed("a\n[b"), /dockerignore:2: invalid pattern/);
+});
+
+test("the ignore file of a Dockerfile takes precedence", async () => {
+  assert.deepEqual(await packed([".dockerignore", "a", "b"], "b"), [".dockerignore", "a"]);
+});
+
+test("encodings of an ignore file", async () => {
+  const text = "\ufeffé\r\n";
+  for (const rules of [Buffer.from(text), Buffer.from(text, "utf16le"), Buffer.from(text, "utf16le").swap16()]) {
+    assert.deepEqual(await packed(["é", "kept"], rules), ["kept"]);
+  }
+
+  await assert.rejects(packed([], Buffer.from("é\n", "latin1")), /dockerignore is not valid UTF-8/);
+  await assert.rejects(packed([], Buffer.from(text, "utf16le").subarray(0, -1)), /dockerignore is not valid UTF-16/);
+  await assert.rejects(packed([], Buffer.from("secret\n", "utf16le")), /dockerignore:1: .* NUL/);
 });
 
 test("the default address follows farfork up", async (context) => {
