@@ -17,9 +17,13 @@ fi
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-export PIP_QUIET=1 PIP_NO_INDEX=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore
-"$cache/python/bin/pip" wheel --no-build-isolation --wheel-dir "$work" "$root/python"
-"$oldest/bin/python" -m pip install --target "$work/installed" "$work"/farfork-*.whl
+export PIP_QUIET=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore
+"$cache/python/bin/pip" wheel --no-index --no-deps --no-build-isolation --wheel-dir "$work" "$root/python"
+
+# The wheel's dependencies are downloaded only if they are not in the cache.
+download() { "$oldest/bin/python" -m pip download --dest "$oldest/wheels" "$@" "$work"/farfork-*.whl; }
+download --no-index --find-links "$oldest/wheels" 2>/dev/null || download
+"$oldest/bin/python" -m pip install --no-index --find-links "$oldest/wheels" --target "$work/installed" "$work"/farfork-*.whl
 
 for python in "$oldest/bin/python" python3; do
     PYTHONPATH=$work/installed "$python" "$root/cluster/tests/sdk/oldest_python.py"

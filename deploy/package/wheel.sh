@@ -12,7 +12,7 @@ SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$here" log -1 --format=%ct)}
 export SOURCE_DATE_EPOCH LC_ALL=C
 mkdir -p "$3"
 rm -f "$3"/farfork-*.whl
-"$tools/pip" wheel --quiet --disable-pip-version-check --no-index --no-build-isolation --wheel-dir "$3" "$here/../../python"
+"$tools/pip" wheel --quiet --disable-pip-version-check --no-index --no-deps --no-build-isolation --wheel-dir "$3" "$here/../../python"
 chmod 644 "$3"/farfork-*.whl
 glibc=$(objdump -T "$1" | grep -o 'GLIBC_[0-9]*\.[0-9]*' | sort --version-sort | tail -1 | cut -d_ -f2 | tr . _)
 "$tools/python" "$here/platform_wheel.py" "$3"/farfork-*-any.whl "$1" "$2" "manylinux_${glibc}_x86_64" --level "${WHEEL_LEVEL:-9}"

@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from ._compat import parse_contexts
+from ._compat import tomllib
 from ._text import read_text
 
 
@@ -20,7 +20,7 @@ def _socket_of_up() -> str | None:
     directory = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
     path = Path(os.environ.get("FARFORK_CONFIG") or os.path.join(directory, "farfork", "config.toml"))
     try:
-        contexts = parse_contexts(read_text(path))
+        contexts = tomllib.loads(read_text(path))
     except (OSError, ValueError):
         # The error is not reported, since it may quote a token.
         return None

@@ -1,27 +1,22 @@
-"""The asyncio client. It uses the HTTP routes for programs and files, where a closed connection kills the program."""
+"""The asyncio client."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import errno
-import io
 import json
 import os
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from typing import Any, TextIO, TypeVar
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from typing import Any, TypeVar
 
-from ._agent import RECEIVED_MAX
 from ._async_http import AsyncNode
 from ._client import BaseClient
 from ._compat import Self, Unpack
-from ._errors import Error, GuestError
+from ._errors import Error
 from ._events import IDLE_TIMEOUT_S, ClusterEvent, EventCursor
-from ._http import error_of, query, segment
+from ._http import segment
 from ._jobs import TaskResult, result_of
-from ._machines import GRACE_S, VARIABLES, BaseMachine, Result, Terms, arguments_of, kill_all, milliseconds, value_of
+from ._machines import BaseMachine, Terms, kill_all
 from ._methods import awaitable
-from ._volumes import Volume, open_archive, volume_of, volume_path
 
 T = TypeVar("T")
 
@@ -29,6 +24,11 @@ T = TypeVar("T")
 class AsyncMachine(BaseMachine[AsyncNode]):
     """A microVM. When used in `async with`, it is killed on exit."""
 
+    run = awaitable(BaseMachine[AsyncNode]._run)
+    start = awaitable(BaseMachine[AsyncNode]._start)
+    eval = awaitable(BaseMachine[AsyncNode]._eval)
+    read = awaitable(BaseMachine[AsyncNode]._read)
+    write = awaitable(BaseMachine[AsyncNode]._write)
     info = awaitable(BaseMachine[AsyncNode]._info)
     set_lifetime = awaitable(BaseMachine[AsyncNode]._set_lifetime)
     attach_volumes = awaitable(BaseMachine[AsyncNode]._attach_volumes)
@@ -54,56 +54,6 @@ class AsyncMachine(BaseMachine[AsyncNode]):
     async def __aexit__(self, *_: object) -> None:
         await asyncio.shield(self.kill())
 
-    async def run(
-        self,
-        command: str | Sequence[str],
-        *,
-        env: Mapping[str, str] | None = None,
-        cwd: str | None = None,
-        user: str = "",
-        timeout: float | None = None,
-        check: bool = True,
-    ) -> Result:
-        """Runs a shell command (a string) or a program with arguments (a sequence). A timeout or cancellation kills it."""
-        stdout, stderr = io.StringIO(), io.StringIO()
-        end = await self._stream("exec", _program(command, env, cwd, user), timeout, stdout, stderr)
-        result = Result(-end["signal"] if end["signal"] else end["status"], stdout.getvalue(), stderr.getvalue())
-        return await self._checked(result) if check else result
-
-    async def start(
-        self, command: str | Sequence[str], *, env: Mapping[str, str] | None = None, cwd: str | None = None, user: str = ""
-    ) -> int:
-        """Starts a program in the background and returns its PID. The program also keeps running in branches."""
-        program = _program(command, env, cwd, user)
-        with _guest_errors():
-            return int((await self._api.call("POST", f"/v1/machines/{self.id}/exec", background=True, **program))["pid"])
-
-    async def eval(
-        self, code: str, *, timeout: float | None = None, stdout: TextIO | None = None, stderr: TextIO | None = None
-    ) -> Any:
-        """Evaluates code in the template's warm interpreter. Returns its value if that is a literal, or else its `repr`.
-
-        Its output, and that of its subprocesses, is written to `stdout` and `stderr` if they are given. A timeout or
-        cancellation interrupts the code.
-        """
-        return value_of(await self._stream("eval", {"code": code}, timeout, stdout, stderr))
-
-    async def read(self, path: str, *, user: str = "", from_cwd: bool = False) -> bytes:
-        """Reads a file. A relative path starts in the user's home, or with `from_cwd` in the directory where `run` starts."""
-        data = bytearray()
-        with _guest_errors():
-            async with self._api.open("GET", self._file(path, user, from_cwd)) as response:
-                while piece := await response.read_some():
-                    data += piece
-                    _check_size(len(data))
-        return bytes(data)
-
-    async def write(self, path: str, data: bytes | str, *, user: str = "", from_cwd: bool = False) -> None:
-        """Writes a file, creating its parent directories if needed. An existing file keeps its owner and mode."""
-        with _guest_errors():
-            content = io.BytesIO(data.encode() if isinstance(data, str) else data)
-            await self._api.upload(self._file(path, user, from_cwd), content)
-
     async def branch(
         self, count: int = 1, *, vary: Mapping[str, Iterable[Any]] | None = None, **terms: Unpack[Terms]
     ) -> AsyncMachines:
@@ -118,45 +68,10 @@ class AsyncMachine(BaseMachine[AsyncNode]):
         """Returns the machine's ancestors through branches, oldest first, followed by the machine itself."""
         return [*await self._lineage()]
 
-    async def _read_variables(self) -> bytes:
-        return await self.read(VARIABLES)
-
-    async def _write_variables(self, contents: Mapping[AsyncMachine, bytes]) -> None:
-        await AsyncMachines(contents).map(lambda child: child.write(VARIABLES, contents[child], user="0"))
-
     async def _for_each(
         self, machines: Sequence[AsyncMachine], work: Callable[[AsyncMachine], Coroutine[Any, Any, None]]
     ) -> None:
         await AsyncMachines(machines).map(work)
-
-    def _file(self, path: str, user: str, from_cwd: bool) -> str:
-        # Older nodes reject the parameter.
-        return f"/v1/machines/{self.id}/files" + query(path=path, user=user, from_cwd="true" if from_cwd else None)
-
-    async def _stream(
-        self, route: str, request: Mapping[str, object], timeout: float | None, stdout: TextIO | None, stderr: TextIO | None
-    ) -> Any:
-        """Writes the output of `exec` or `eval` to the files, and returns its result."""
-        body = {**request, "stream": True, "timeout_ms": None if timeout is None else max(1, milliseconds(timeout) or 0)}
-        received, limit = 0, None if timeout is None else timeout + GRACE_S
-        with _guest_errors():
-            async with self._api.open("POST", f"/v1/machines/{self.id}/{route}", body, timeout=limit) as lines:
-                async for line in lines:
-                    match json.loads(line or "{}"):
-                        case {"exit": {"timed_out": True}}:
-                            raise Error("DEADLINE_EXCEEDED", f"the program was killed after {timeout} s")
-                        case {"result": {"timed_out": True}}:
-                            raise Error("DEADLINE_EXCEEDED", f"the code did not finish within {timeout} s")
-                        case {"exit": end} | {"result": end}:
-                            return end
-                        case {"error": error}:
-                            raise error_of(error)
-                        case {"stdout": text} if stdout:
-                            received += stdout.write(text) or 0
-                        case {"stderr": text} if stderr:
-                            received += stderr.write(text) or 0
-                    _check_size(received)
-        raise Error("NO_ANSWER", "the response ended without a result", "check whether the request took effect before retrying")
 
 
 class AsyncMachines(tuple[AsyncMachine, ...]):
@@ -248,6 +163,7 @@ class AsyncClient(_Base):
     derive_template = awaitable(_Base._derive_template)
     remove_checkpoint = awaitable(_Base._remove_checkpoint)
     remove_template = awaitable(_Base._remove_template)
+    create_volume = awaitable(_Base._create_volume)
     volumes = awaitable(_Base._volumes)
     remove_volume = awaitable(_Base._remove_volume)
     create_network = awaitable(_Base._create_network)
@@ -271,14 +187,6 @@ class AsyncClient(_Base):
     set_secret = awaitable(_Base._set_secret)
     secrets = awaitable(_Base._secrets)
     remove_secret = awaitable(_Base._remove_secret)
-
-    async def create_volume(
-        self, name: str, source: str | os.PathLike[str] | None = None, *, size: int | None = None
-    ) -> Volume:
-        """Creates a volume of `size` bytes, empty or with a copy of `source`, which is a directory or a tar archive."""
-        # asyncio has no file I/O, and archiving a directory may take long.
-        with await asyncio.to_thread(open_archive, source) as archive:
-            return volume_of(await self._api.upload(volume_path(name, size), archive))
 
     async def events(
         self, after: str | None = None, *, types: str | Iterable[str] = (), follow: bool = True
@@ -310,24 +218,3 @@ class AsyncClient(_Base):
 
     def _new_group(self, about: Iterable[Mapping[str, Any]]) -> AsyncMachines:
         return AsyncMachines(map(self._new_machine, about))
-
-
-def _program(command: str | Sequence[str], env: Mapping[str, str] | None, cwd: str | None, user: str) -> dict[str, object]:
-    variables = {name: str(value) for name, value in (env or {}).items()}
-    return {"command": list(map(str, arguments_of(command))), "env": variables, "cwd": cwd, "user": user}
-
-
-def _check_size(received: int) -> None:
-    if received > RECEIVED_MAX:
-        raise GuestError("the machine sent more than 1 GiB")
-
-
-@contextlib.contextmanager
-def _guest_errors() -> Iterator[None]:
-    """Raises failures inside the guest as `GuestError`, as the blocking client does."""
-    try:
-        yield
-    except Error as error:
-        if isinstance(error, GuestError) or error.code not in ("GUEST", "PROGRAM_NOT_STARTED", "UNKNOWN_FILE"):
-            raise
-        raise GuestError(error.message, errno.ENOENT if error.code == "UNKNOWN_FILE" else 0) from None

@@ -5,17 +5,15 @@ import contextlib
 import http.client
 import io
 import json
-import os
 from collections import deque
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Iterator
 from typing import IO, Any, TypeVar
 from urllib.parse import urlsplit
 
 from ._compat import Self, time_limit
-from ._http import CONNECT_TIMEOUT_S, Endpoint, refusal, without_none
+from ._http import CONNECT_TIMEOUT_S, PIECE_SIZE, Endpoint, refusal, without_none
 
 T = TypeVar("T")
-PIECE_SIZE = 256 << 10
 
 
 class Response:
@@ -56,11 +54,12 @@ class Response:
         self._left -= len(piece)
         return piece
 
-    async def read(self) -> bytes:
-        content = bytearray()
+    async def pieces(self) -> AsyncGenerator[bytes, None]:
         while piece := await self.read_some():
-            content += piece
-        return bytes(content)
+            yield piece
+
+    async def read(self) -> bytes:
+        return b"".join([piece async for piece in self.pieces()])
 
     def __aiter__(self) -> Self:
         return self
@@ -87,9 +86,14 @@ class AsyncNode(Endpoint):
             return json.loads(await response.read())
 
     def follow(
-        self, path: str, body: object = None, file: IO[bytes] | None = None
+        self, path: str, body: object = None, file: IO[bytes] | None = None, *, timeout: float | None = None
     ) -> contextlib.AbstractAsyncContextManager[Response]:
-        return self.open("GET" if body is None else "POST", path, body, file=file)
+        return self.open("GET" if body is None else "POST", path, body, file=file, timeout=timeout)
+
+    @contextlib.asynccontextmanager
+    async def download(self, path: str) -> AsyncIterator[AsyncIterable[bytes]]:
+        async with self.open("GET", path) as response, contextlib.aclosing(response.pieces()) as pieces:
+            yield pieces
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -98,7 +102,6 @@ class AsyncNode(Endpoint):
         return await asyncio.to_thread(work)
 
     async def upload(self, path: str, file: IO[bytes]) -> Any:
-        """Sends a file as the body of a PUT request, and returns the parsed response."""
         async with self.open("PUT", path, file=file) as response:
             return json.loads(await response.read())
 
@@ -114,17 +117,13 @@ class AsyncNode(Endpoint):
         idle_timeout: float | None = None,
     ) -> AsyncIterator[Response]:
         """Sends a request. `timeout` limits the whole response, or else `idle_timeout` each wait for a part of it."""
-        size = file.seek(0, os.SEEK_END) if file else None
-        # A node that refuses a request closes the connection, and a failed write would discard its response.
-        request = self._request(method, path, body, file_size=size, expect=bool(size))
-        held_back = request.partition(b"\r\n\r\n")[2] if size else b""
+        request = self._request(method, path, body, file)
         reader, writer = await self._connect()
         try:
-            writer.write(request.removesuffix(held_back))
+            writer.write(request.start)
             response = Response(reader, timeout, idle_timeout)
-            if (status := await response.begin()) == http.client.CONTINUE and file:
-                writer.write(held_back)
-                await _send(file, writer)
+            if (status := await response.begin()) == http.client.CONTINUE and request.held_back:
+                await _send(request.held_back, writer)
                 status = await response.begin()
             if status >= 300:
                 raise refusal(status, await response.read())
@@ -145,10 +144,9 @@ class AsyncNode(Endpoint):
             raise self._unreachable(error) from error
 
 
-async def _send(file: IO[bytes], writer: asyncio.StreamWriter) -> None:
-    file.seek(0)
+async def _send(pieces: Iterator[bytes], writer: asyncio.StreamWriter) -> None:
     with contextlib.suppress(ConnectionError):
-        while piece := file.read(PIECE_SIZE):
+        for piece in pieces:
             writer.write(piece)
             await writer.drain()
             # `drain` does not suspend while the node keeps up.

@@ -1,26 +1,22 @@
-"""The blocking client. It speaks the agent's protocol, so it also works with nodes that lack the routes for programs."""
+"""The blocking client."""
 
 from __future__ import annotations
 
-import codecs
-import contextlib
 import json
 import os
 import time
 from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TextIO, TypeVar
+from typing import Any, TypeVar
 
-from ._agent import From, connect
 from ._client import BaseClient
 from ._compat import Self, Unpack
-from ._errors import Error, GuestError
+from ._errors import Error
 from ._events import IDLE_TIMEOUT_S, ClusterEvent, EventCursor
 from ._http import Node, segment
 from ._jobs import TaskResult, result_of
-from ._machines import GRACE_S, VARIABLES, BaseMachine, Result, Terms, arguments_of, kill_all, value_of
+from ._machines import BaseMachine, Terms, kill_all
 from ._methods import blocking, complete
-from ._volumes import Volume, open_archive, volume_of, volume_path
 
 T = TypeVar("T")
 
@@ -28,6 +24,14 @@ T = TypeVar("T")
 class Machine(BaseMachine[Node]):
     """A microVM. When used as a context manager, it is killed on exit."""
 
+    # `eval` returns at its timeout, even if the code ignores the interrupt.
+    _EVAL_GRACE_S = 0
+
+    run = blocking(BaseMachine[Node]._run)
+    start = blocking(BaseMachine[Node]._start)
+    eval = blocking(BaseMachine[Node]._eval)
+    read = blocking(BaseMachine[Node]._read)
+    write = blocking(BaseMachine[Node]._write)
     info = blocking(BaseMachine[Node]._info)
     set_lifetime = blocking(BaseMachine[Node]._set_lifetime)
     attach_volumes = blocking(BaseMachine[Node]._attach_volumes)
@@ -53,73 +57,6 @@ class Machine(BaseMachine[Node]):
     def __exit__(self, *_: object) -> None:
         self.kill()
 
-    def run(
-        self,
-        command: str | Sequence[str],
-        *,
-        env: Mapping[str, str] | None = None,
-        cwd: str | None = None,
-        user: str = "",
-        timeout: float | None = None,
-        check: bool = True,
-    ) -> Result:
-        """Runs a shell command (a string) or a program with arguments (a sequence). A timeout or Ctrl-C kills it."""
-        output = {int(From.STDOUT): bytearray(), int(From.STDERR): bytearray()}
-        with connect(self._api, self.id, None if timeout is None else timeout + GRACE_S) as agent:
-            pid = agent.spawn(arguments_of(command), env or {}, cwd, user, timeout)
-            try:
-                while (message := agent.receive(From.STDOUT, From.STDERR, From.EXITED, From.OVERDUE)).kind in output:
-                    output[message.kind] += message.content()
-            except (GuestError, OSError):
-                # The connection also ends when the machine is paused or moved, which the program survives.
-                raise
-            except BaseException:
-                with contextlib.suppress(Error), connect(self._api, self.id, GRACE_S) as other:
-                    other.kill(pid)
-                raise
-        if message.kind == From.OVERDUE:
-            raise Error("DEADLINE_EXCEEDED", f"the program was killed after {timeout} s")
-        status = (-1 if message.number() else 1) * message.signed()
-        result = Result(status, *(text.decode(errors="replace") for text in output.values()))
-        return complete(self._checked(result)) if check else result
-
-    def start(
-        self, command: str | Sequence[str], *, env: Mapping[str, str] | None = None, cwd: str | None = None, user: str = ""
-    ) -> int:
-        """Starts a program in the background and returns its PID. The program also keeps running in branches."""
-        with connect(self._api, self.id) as agent:
-            return agent.spawn(arguments_of(command), env or {}, cwd, user, None)
-
-    def eval(
-        self, code: str, *, timeout: float | None = None, stdout: TextIO | None = None, stderr: TextIO | None = None
-    ) -> Any:
-        """Evaluates code in the template's warm interpreter. Returns its value if that is a literal, or else its `repr`.
-
-        Its output, and that of its subprocesses, is written to `stdout` and `stderr` if they are given. A timeout or Ctrl-C
-        interrupts the code.
-        """
-        decoders = [codecs.getincrementaldecoder("utf-8")("replace") for _ in range(2)]
-
-        def output(is_stderr: bool, data: bytes) -> None:
-            if data and (file := stderr if is_stderr else stdout):
-                file.write(decoders[is_stderr].decode(data))
-
-        with connect(self._api, self.id, timeout) as agent:
-            response = agent.evaluate(code, output)
-        return value_of(response)
-
-    def read(self, path: str, *, user: str = "", from_cwd: bool = False) -> bytes:
-        """Reads a file. A relative path starts in the user's home, or with `from_cwd` in the directory where `run` starts."""
-        path = self._resolve(str(path), user, from_cwd)
-        with connect(self._api, self.id) as agent:
-            return agent.read(path, user)
-
-    def write(self, path: str, data: bytes | str, *, user: str = "", from_cwd: bool = False) -> None:
-        """Writes a file, creating its parent directories if needed. An existing file keeps its owner and mode."""
-        path = self._resolve(str(path), user, from_cwd)
-        with connect(self._api, self.id) as agent:
-            agent.write(path, data.encode() if isinstance(data, str) else bytes(data), user)
-
     def branch(self, count: int = 1, *, vary: Mapping[str, Iterable[Any]] | None = None, **terms: Unpack[Terms]) -> Machines:
         """Forks the running machine: `count` children for each combination of the values in `vary`.
 
@@ -131,17 +68,6 @@ class Machine(BaseMachine[Node]):
     def lineage(self) -> list[Machine]:
         """Returns the machine's ancestors through branches, oldest first, followed by the machine itself."""
         return [*complete(self._lineage())]
-
-    def _resolve(self, path: str, user: str, from_cwd: bool) -> str:
-        if not from_cwd or path.split("/")[0] in ("", "~"):
-            return path
-        return self.run("pwd", user=user).stdout.removesuffix("\n") + "/" + path
-
-    async def _read_variables(self) -> bytes:
-        return self.read(VARIABLES)
-
-    async def _write_variables(self, contents: Mapping[Machine, bytes]) -> None:
-        Machines(contents).map(lambda child: child.write(VARIABLES, contents[child], user="0"))
 
     async def _for_each(self, machines: Sequence[Machine], work: Callable[[Machine], Coroutine[Any, Any, None]]) -> None:
         Machines(machines).map(lambda machine: complete(work(machine)))
@@ -220,6 +146,7 @@ class Client(_Base):
     derive_template = blocking(_Base._derive_template)
     remove_checkpoint = blocking(_Base._remove_checkpoint)
     remove_template = blocking(_Base._remove_template)
+    create_volume = blocking(_Base._create_volume)
     volumes = blocking(_Base._volumes)
     remove_volume = blocking(_Base._remove_volume)
     create_network = blocking(_Base._create_network)
@@ -244,11 +171,6 @@ class Client(_Base):
     secrets = blocking(_Base._secrets)
     remove_secret = blocking(_Base._remove_secret)
 
-    def create_volume(self, name: str, source: str | os.PathLike[str] | None = None, *, size: int | None = None) -> Volume:
-        """Creates a volume of `size` bytes, empty or with a copy of `source`, which is a directory or a tar archive."""
-        with open_archive(source) as archive:
-            return volume_of(self._api.upload(volume_path(name, size), archive))
-
     def events(
         self, after: str | None = None, *, types: str | Iterable[str] = (), follow: bool = True
     ) -> Generator[ClusterEvent, None, None]:
@@ -260,7 +182,7 @@ class Client(_Base):
         cursor = EventCursor(after, types, follow=follow)
         while True:
             try:
-                yield from filter(None, map(cursor.feed, self._api.lines(cursor.path(), timeout=IDLE_TIMEOUT_S)))
+                yield from filter(None, map(cursor.feed, self._api.lines(cursor.path(), idle_timeout=IDLE_TIMEOUT_S)))
             except Error as error:
                 if not cursor.can_resume(error):
                     raise

@@ -26,10 +26,11 @@ from ._errors import Error, warn
 from ._events import EventCursor
 from ._history import Checkpoint, as_list, parse, parse_all
 from ._http import Endpoint, query, segment
-from ._machines import BaseMachine, Terms, arguments_of, fields_of, kill_all, milliseconds, raise_first_failure, rate_limits_of
+from ._machines import BaseMachine, Terms, fields_of, kill_all, milliseconds, raise_first_failure, rate_limits_of
 from ._networks import Group, GroupSnapshot, Network, network_of
+from ._programs import arguments_of
 from ._tenants import Quota, Secret, TenantQuota, Usage
-from ._volumes import Volume, mounts_of, volume_of
+from ._volumes import Volume, mounts_of, open_archive, volume_of, volume_path
 
 N = TypeVar("N", bound=Endpoint)
 M = TypeVar("M", bound=BaseMachine[Any])
@@ -98,7 +99,7 @@ class BaseClient(ABC, Generic[N, M, G, J]):
         try:
             objects = (await self._api.call("GET", "/v1/store/objects"))["objects"]
         except Error:
-            # Older nodes and those outside a cluster have no list of objects.
+            # A node outside a cluster has no list of objects.
             return source
         names = [one["name"] for one in objects if one["kind"] == "checkpoint" and one["name"].endswith(digits)]
         if not names or any(one["name"].rpartition("/")[2] == source for one in objects):
@@ -142,15 +143,13 @@ class BaseClient(ABC, Generic[N, M, G, J]):
         login: Login | None = None,
         pull: bool = False,
         tenant: str | None = None,
-        memory: int | None = None,
     ) -> str:
         """Returns a template for `fork` and `submit`, made from `docker://IMAGE` or from a template of another size.
 
         The cluster pulls and boots it once. `ram` and `disk` are in bytes. `login` is a host, a user and a password. `pull`
         asks the registry for a newer version of a cached image. `tenant` is the owner, by default the caller's tenant.
-        `memory` is the former name of `ram`.
         """
-        request = request_for(source, sizes_of(memory if ram is None else ram, vcpus, disk), login, pull)
+        request = request_for(source, sizes_of(ram, vcpus, disk), login, pull)
         return str((await build(self._api, request | {"tenant": tenant}))["template"])
 
     async def _build_template(
@@ -253,6 +252,13 @@ class BaseClient(ABC, Generic[N, M, G, J]):
 
     async def _remove_template(self, name: str) -> None:
         await self._api.call("DELETE", f"/v1/templates/{segment(name)}")
+
+    async def _create_volume(
+        self, name: str, source: str | os.PathLike[str] | None = None, *, size: int | None = None
+    ) -> Volume:
+        """Creates a volume of `size` bytes, empty or with a copy of `source`, which is a directory or a tar archive."""
+        with await self._api.run_blocking(lambda: open_archive(source)) as archive:
+            return volume_of(await self._api.upload(volume_path(name, size), archive))
 
     async def _volumes(self) -> list[Volume]:
         return [volume_of(row) for row in (await self._api.call("GET", "/v1/volumes"))["volumes"]]
@@ -375,7 +381,7 @@ class BaseClient(ABC, Generic[N, M, G, J]):
         is_json = False
         if not isinstance(inputs, int):
             values = list(inputs)
-            # Code that uses only placeholders is sent without `json_inputs`, which older nodes refuse.
+            # Code that uses only placeholders gets strings unquoted, even among other values.
             may_read_input = eval is not None and (
                 "INPUT" in eval or not placeholders or not ("{input" in eval or "{index}" in eval)
             )

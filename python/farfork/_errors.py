@@ -7,6 +7,8 @@ import warnings
 class Error(Exception):
     """A request was refused or failed. `code` is a stable error code of the API, and `remedy` suggests a fix."""
 
+    errno = 0
+
     def __init__(self, code: str, message: str, remedy: str = "") -> None:
         super().__init__(code, message, remedy)
         self.code, self.message, self.remedy = code, message, remedy
@@ -18,8 +20,8 @@ class Error(Exception):
 class GuestError(Error):
     """An operation failed inside a machine. `errno` is the guest's error number, or 0."""
 
-    def __init__(self, message: str, errno: int = 0) -> None:
-        super().__init__("GUEST", message)
+    def __init__(self, message: str, errno: int = 0, *, code: str = "GUEST", remedy: str = "") -> None:
+        super().__init__(code, message, remedy)
         self.args, self.errno = (message, errno), errno
 
 

@@ -2,6 +2,7 @@
 
 import contextlib
 import http.client
+import itertools
 import json
 import os
 import socket
@@ -9,6 +10,7 @@ import ssl
 import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterable, Callable, Generator, Iterator, Mapping
+from dataclasses import dataclass
 from typing import IO, Any, TypeVar
 from urllib.parse import quote, urlencode, urlsplit
 
@@ -18,6 +20,9 @@ from ._errors import Error
 
 T = TypeVar("T")
 CONNECT_TIMEOUT_S = 30
+PIECE_SIZE = 256 << 10
+# Size up to which a body is sent without waiting for the node to ask for it.
+EAGER_BYTES_MAX = 32 << 10
 
 
 def segment(text: str) -> str:
@@ -35,7 +40,9 @@ def without_none(fields: Mapping[str, object]) -> dict[str, object]:
 
 
 def error_of(body: Mapping[str, Any]) -> Error:
-    return Error(body["code"], body["message"], body["remedy"])
+    error = Error(body["code"], body["message"], body["remedy"])
+    error.errno = body.get("errno") or 0
+    return error
 
 
 def refusal(status: int, content: bytes) -> Error:
@@ -43,6 +50,16 @@ def refusal(status: int, content: bytes) -> Error:
         return error_of(json.loads(content)["error"])
     except (ValueError, KeyError, TypeError):
         return Error("NO_ANSWER", f"HTTP {status} response is not from a farfork node", "check the address")
+
+
+@dataclass(frozen=True)
+class Request:
+    """An encoded request."""
+
+    start: bytes
+    """The head, followed by the body if that is small."""
+    held_back: Iterator[bytes] | None = None
+    """The pieces of a larger body, to be sent after the status 100."""
 
 
 class Endpoint(ABC):
@@ -65,9 +82,20 @@ class Endpoint(ABC):
 
     @abstractmethod
     def follow(
-        self, path: str, body: object = None, file: IO[bytes] | None = None
+        self, path: str, body: object = None, file: IO[bytes] | None = None, *, timeout: float | None = None
     ) -> contextlib.AbstractAsyncContextManager[AsyncIterable[bytes]]:
-        """Opens the lines of a response: to a POST request with `body` and then `file`, or without a body to a GET."""
+        """Opens the lines of a response: to a POST request with `body` and then `file`, or without a body to a GET.
+
+        `timeout` limits the whole response.
+        """
+
+    @abstractmethod
+    def download(self, path: str) -> contextlib.AbstractAsyncContextManager[AsyncIterable[bytes]]:
+        """Opens the pieces of the response to a GET request."""
+
+    @abstractmethod
+    async def upload(self, path: str, file: IO[bytes]) -> Any:
+        """Sends a file as the body of a PUT request, and returns the parsed response."""
 
     @abstractmethod
     async def sleep(self, seconds: float) -> None: ...
@@ -76,23 +104,24 @@ class Endpoint(ABC):
     async def run_blocking(self, work: Callable[[], T]) -> T:
         """Calls a function that may block for long, such as one that reads files."""
 
-    def _request(
-        self,
-        method: str,
-        path: str,
-        body: object,
-        upgrade: str | None = None,
-        file_size: int | None = None,
-        expect: bool = False,
-    ) -> bytes:
-        """Encodes a request. The content of a file must be sent after it: with `expect`, after the status 100."""
-        has_json = method in ("POST", "PUT") and not upgrade and (file_size is None or body is not None)
+    def _request(self, method: str, path: str, body: object, file: IO[bytes] | None) -> Request:
+        """Encodes a request. If it has both a JSON body and a file, a line break separates them."""
+        has_json = method in ("POST", "PUT") and (file is None or body is not None)
         content = json.dumps(body).encode() if has_json else b""
-        content += b"\n" if content and file_size else b""
-        connection = f"upgrade\r\nUpgrade: {upgrade}" if upgrade else "close"
-        head = f"{method} {path} HTTP/1.1\r\nHost: farfork\r\nConnection: {connection}\r\n"
-        head += "Expect: 100-continue\r\n" if expect else ""
-        return f"{head}Content-Length: {len(content) + (file_size or 0)}\r\n{self._credentials}\r\n".encode() + content
+        file_size = file.seek(0, os.SEEK_END) if file else 0
+        if content and file_size:
+            content += b"\n"
+
+        size = len(content) + file_size
+        pieces = itertools.chain([content], _pieces_of(file) if file else ())
+        head = (
+            f"{method} {path} HTTP/1.1\r\nHost: farfork\r\nConnection: close\r\nContent-Length: {size}\r\n{self._credentials}"
+        )
+        if size <= EAGER_BYTES_MAX:
+            return Request(f"{head}\r\n".encode() + b"".join(pieces))
+
+        # A node that refuses a request closes the connection, and a failed write would discard its response.
+        return Request(f"{head}Expect: 100-continue\r\n\r\n".encode(), pieces)
 
     def _unreachable(self, error: Exception) -> Error:
         remedy = "start a node, or pass the address of another"
@@ -111,9 +140,15 @@ class Node(Endpoint):
         return self.request(method, path, **body)
 
     def follow(
-        self, path: str, body: object = None, file: IO[bytes] | None = None
+        self, path: str, body: object = None, file: IO[bytes] | None = None, *, timeout: float | None = None
     ) -> contextlib.AbstractAsyncContextManager[AsyncIterable[bytes]]:
-        return _Lines(self.lines(path, body, file=file))
+        return _AsAsync(self.lines(path, body, file=file, timeout=timeout))
+
+    def download(self, path: str) -> contextlib.AbstractAsyncContextManager[AsyncIterable[bytes]]:
+        return _AsAsync(self._exchange("GET", path))
+
+    async def upload(self, path: str, file: IO[bytes]) -> Any:
+        return json.loads(b"".join(self._exchange("PUT", path, file=file)))
 
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)
@@ -122,50 +157,55 @@ class Node(Endpoint):
         return work()
 
     def request(self, method: str, path: str, **body: object) -> Any:
-        with self.open(method, path, without_none(body)) as (response, _):
-            return json.loads(response.read())
-
-    def upload(self, path: str, file: IO[bytes]) -> Any:
-        """Sends a file as the body of a PUT request, and returns the parsed response."""
-        with self.open("PUT", path, file=file) as (response, _):
-            return json.loads(response.read())
+        return json.loads(b"".join(self._exchange(method, path, without_none(body))))
 
     def lines(
-        self, path: str, body: object = None, *, file: IO[bytes] | None = None, timeout: float | None = None
+        self,
+        path: str,
+        body: object = None,
+        *,
+        file: IO[bytes] | None = None,
+        timeout: float | None = None,
+        idle_timeout: float | None = None,
     ) -> Generator[bytes, None, None]:
-        """Yields the lines of a response. `timeout` limits each wait for more of them."""
-        with self.open("GET" if body is None else "POST", path, body, file=file, timeout=timeout) as (response, _):
-            # `readline` would mistake a truncated response for a complete one.
-            rest = b""
-            while piece := response.read1(1 << 20):
+        """Yields the lines of a response, as `follow` does."""
+        method = "GET" if body is None else "POST"
+        rest = b""
+        with contextlib.closing(self._exchange(method, path, body, file, timeout, idle_timeout)) as pieces:
+            for piece in pieces:
                 *lines, rest = (rest + piece).split(b"\n")
                 yield from lines
 
-    @contextlib.contextmanager
-    def open(
+    def _exchange(
         self,
         method: str,
         path: str,
         body: object = None,
-        upgrade: str | None = None,
         file: IO[bytes] | None = None,
         timeout: float | None = None,
-    ) -> Iterator[tuple[http.client.HTTPResponse, socket.socket]]:
-        file_size = os.fstat(file.fileno()).st_size if file else None
-        request = self._request(method, path, body, upgrade, file_size)
+        idle_timeout: float | None = None,
+    ) -> Generator[bytes, None, None]:
+        """Sends a request, and yields the pieces of the response's body. Closing the generator closes the connection.
+
+        `timeout` limits the whole response, or else `idle_timeout` each wait for a part of it.
+        """
+        request = self._request(method, path, body, file)
         with self._connect() as stream, http.client.HTTPResponse(stream) as response:
+            deadline = None if timeout is None else time.monotonic() + timeout
             try:
-                if timeout is not None:
-                    stream.settimeout(timeout)
-                stream.sendall(request)
-                if file and file_size:
-                    # A node that refuses the request may close the connection early, after its response.
-                    with contextlib.suppress(ConnectionError):
-                        stream.sendfile(file)
+                stream.settimeout(idle_timeout if deadline is None else _time_left(deadline))
+                _send(request, stream, response)
+
                 response.begin()
                 if response.status >= 300:
                     raise refusal(response.status, response.read())
-                yield response, stream
+
+                while piece := response.read1(PIECE_SIZE):
+                    yield piece
+                    if deadline is not None:
+                        stream.settimeout(_time_left(deadline))
+                if response.length:
+                    raise http.client.HTTPException("the connection was closed before the end of the response")
             except (OSError, http.client.HTTPException) as error:
                 raise self._no_response(error) from error
 
@@ -187,22 +227,50 @@ class Node(Endpoint):
             raise self._unreachable(error) from error
 
 
-class _Lines:
-    """Adapts blocking lines to `async with` and `async for`. An async generator would register with a running event loop."""
+class _AsAsync:
+    """Adapts a generator to `async with` and `async for`. An async generator would register with a running event loop."""
 
-    def __init__(self, lines: Generator[bytes, None, None]) -> None:
-        self._lines = lines
+    def __init__(self, items: Generator[bytes, None, None]) -> None:
+        self._items = items
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._lines.close()
+        self._items.close()
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> bytes:
-        if (line := next(self._lines, None)) is None:
+        if (item := next(self._items, None)) is None:
             raise StopAsyncIteration
-        return line
+        return item
+
+
+def _send(request: Request, stream: socket.socket, response: http.client.HTTPResponse) -> None:
+    stream.sendall(request.start)
+    if request.held_back is None:
+        return
+
+    # The status is only peeked at, since `HTTPResponse.begin` skips a 100 and reads any other.
+    expected = b"HTTP/1.1 100"
+    if not expected.startswith(response.fp.peek()[: len(expected)]):
+        return
+
+    # If the node fails meanwhile, it closes the connection after a response that has the reason.
+    with contextlib.suppress(ConnectionError, ssl.SSLEOFError):
+        for piece in request.held_back:
+            stream.sendall(piece)
+
+
+def _pieces_of(file: IO[bytes]) -> Iterator[bytes]:
+    file.seek(0)
+    while piece := file.read(PIECE_SIZE):
+        yield piece
+
+
+def _time_left(deadline: float) -> float:
+    if (left := deadline - time.monotonic()) <= 0:
+        raise TimeoutError
+    return left

@@ -5,19 +5,21 @@ from __future__ import annotations
 import ast
 import contextlib
 import errno
+import io
 import itertools
 import json
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Generic, Literal, TypedDict, TypeVar
+from typing import Any, Generic, Literal, TextIO, TypedDict, TypeVar
 
 from ._compat import Self
 from ._errors import CommandError, ConflictError, Error, GuestError, warn
 from ._history import Checkpoint, Claim, Diff, Effect, Event, Log, as_list, parse, parse_all, parse_diff
-from ._http import Endpoint, error_of
+from ._http import Endpoint, error_of, query
 from ._networks import joins_of
+from ._programs import arguments_of, download, guest_errors, program_of, relay
 from ._volumes import mounts_of
 
 N = TypeVar("N", bound=Endpoint)
@@ -62,8 +64,6 @@ class Terms(TypedDict, total=False):
     lifetime: float
     at_end: Literal["kill", "pause"]
     memory_limit: int
-    limit: int
-    """The former name of `memory_limit`."""
     cpu_limit: float
     disk_rate: int
     network_rate: int
@@ -81,6 +81,11 @@ def milliseconds(seconds: float | None) -> int | None:
     return None if seconds is None else math.ceil(seconds * 1000)
 
 
+def timeout_ms_of(seconds: float | None) -> int | None:
+    """Converts the timeout of a program or of code. Nodes refuse a timeout of 0."""
+    return None if seconds is None else max(1, math.ceil(seconds * 1000))
+
+
 def rate_limits_of(cpus: float | None, disk: int | None, network: int | None) -> dict[str, int] | None:
     millis = None if cpus is None else round(cpus * 1000)
     limits = {"cpu_millis": millis, "disk_bytes_per_second": disk, "network_bytes_per_second": network}
@@ -90,29 +95,31 @@ def rate_limits_of(cpus: float | None, disk: int | None, network: int | None) ->
 def fields_of(given: Terms) -> dict[str, object]:
     if unknown := given.keys() - Terms.__optional_keys__:
         raise TypeError(f"unexpected keyword argument {unknown.pop()!r}")
+
+    joins = joins_of(given.get("join", []), given.get("aliases", []))
     has_lists = "allow" in given or "deny" in given
+    if has_lists and not (given.get("network") or joins):
+        raise ValueError("allow and deny need network=True or join")
+
     terms: dict[str, object] = {
         "labels": dict(given.get("labels", {})),
         "lifetime_ms": milliseconds(given.get("lifetime")),
         "at_end": given.get("at_end", "kill"),
         "publish": given.get("publish", []),
+        "networks": joins,
         "egress": {"allow": given.get("allow", []), "deny": given.get("deny", ["0.0.0.0/0"])} if has_lists else None,
     }
     if limits := rate_limits_of(given.get("cpu_limit"), given.get("disk_rate"), given.get("network_rate")):
         terms["rate_limits"] = limits
     if "volumes" in given:
         terms["volumes"] = mounts_of(given["volumes"])
-    # Older nodes refuse `networks`, even if it is empty.
-    if joins := joins_of(given.get("join", []), given.get("aliases", [])):
-        terms["networks"] = joins
-    if has_lists and not (given.get("network") or joins):
-        raise ValueError("allow and deny need network=True or join")
+
     return {
         "name": given.get("name"),
         "env": env_of(given) or None,
         "exec": first_command_of(given),
         "on": given.get("on"),
-        "limit_bytes": given.get("memory_limit", given.get("limit")),
+        "limit_bytes": given.get("memory_limit"),
         "wait_ms": milliseconds(given.get("wait") or None),
         "network": given.get("network"),
         "terms": terms,
@@ -169,6 +176,9 @@ class Leftovers:
 class BaseMachine(ABC, Generic[N]):
     """The state and operations of a machine. `Machine` and `AsyncMachine` publish the coroutines, without the underscore."""
 
+    _EVAL_GRACE_S = GRACE_S
+    """Seconds to wait for code to end after its timeout has interrupted it."""
+
     def __init__(self, via: N, about: Mapping[str, Any], parent: Self | None = None) -> None:
         self._api, self._parent, self._leftovers = via, parent, Leftovers()
         self.id: str = about["id"]
@@ -195,6 +205,73 @@ class BaseMachine(ABC, Generic[N]):
     async def _info(self) -> dict[str, Any]:
         """Returns the API's description of the machine: state, labels, published ports and more."""
         return dict((await self._api.call("GET", f"/v1/machines/{self.id}"))["machine"])
+
+    async def _run(
+        self,
+        command: str | Sequence[str],
+        *,
+        env: Mapping[str, str] | None = None,
+        cwd: str | None = None,
+        user: str = "",
+        timeout: float | None = None,
+        check: bool = True,
+    ) -> Result:
+        """Runs a shell command (a string) or a program with arguments (a sequence).
+
+        A timeout, Ctrl-C or cancellation kills it.
+        """
+        body = program_of(command, env, cwd, user) | {"timeout_ms": timeout_ms_of(timeout)}
+        response_timeout = None if timeout is None else timeout + GRACE_S
+        stdout, stderr = io.StringIO(), io.StringIO()
+
+        end = await relay(self._api, f"/v1/machines/{self.id}/exec", body, response_timeout, stdout, stderr)
+        if end["timed_out"]:
+            raise Error("DEADLINE_EXCEEDED", f"the program was killed after {timeout} s")
+
+        result = Result(-end["signal"] if end["signal"] else end["status"], stdout.getvalue(), stderr.getvalue())
+        return await self._checked(result) if check else result
+
+    async def _start(
+        self, command: str | Sequence[str], *, env: Mapping[str, str] | None = None, cwd: str | None = None, user: str = ""
+    ) -> int:
+        """Starts a program in the background and returns its PID. The program also keeps running in branches."""
+        program = program_of(command, env, cwd, user)
+        with guest_errors():
+            return int((await self._api.call("POST", f"/v1/machines/{self.id}/exec", background=True, **program))["pid"])
+
+    async def _eval(
+        self, code: str, *, timeout: float | None = None, stdout: TextIO | None = None, stderr: TextIO | None = None
+    ) -> Any:
+        """Evaluates code in the template's warm interpreter. Returns its value if that is a literal, or else its `repr`.
+
+        Its output, and that of its subprocesses, is written to `stdout` and `stderr` if they are given. A timeout, Ctrl-C or
+        cancellation interrupts the code.
+        """
+        body = {"code": code, "timeout_ms": timeout_ms_of(timeout)}
+        response_timeout = None if timeout is None else timeout + self._EVAL_GRACE_S
+
+        try:
+            evaluation = await relay(self._api, f"/v1/machines/{self.id}/eval", body, response_timeout, stdout, stderr)
+            if not evaluation["timed_out"]:
+                return value_of(evaluation)
+        except Error as error:
+            if timeout is None or error.code != "DEADLINE_EXCEEDED":
+                raise
+
+        raise Error("DEADLINE_EXCEEDED", f"the code did not finish within {timeout} s")
+
+    async def _read(self, path: str, *, user: str = "", from_cwd: bool = False) -> bytes:
+        """Reads a file. A relative path starts in the user's home, or with `from_cwd` in the directory where `run` starts."""
+        return await download(self._api, self._file_route(path, user, from_cwd))
+
+    async def _write(self, path: str, data: bytes | str, *, user: str = "", from_cwd: bool = False) -> None:
+        """Writes a file, creating its parent directories if needed. An existing file keeps its owner and mode."""
+        content = io.BytesIO(data.encode() if isinstance(data, str) else bytes(data))
+        with guest_errors():
+            await self._api.upload(self._file_route(path, user, from_cwd), content)
+
+    def _file_route(self, path: str, user: str, from_cwd: bool) -> str:
+        return f"/v1/machines/{self.id}/files" + query(path=path, user=user, from_cwd="true" if from_cwd else "false")
 
     async def _checked(self, result: Result) -> Result:
         """Raises `CommandError` if a program has failed."""
@@ -234,7 +311,8 @@ class BaseMachine(ABC, Generic[N]):
             for child, varied in zip(children, chosen, strict=True):
                 child.varied = varied
             if vary:
-                await self._write_variables({child: inherited + text for child, text in zip(children, texts, strict=True)})
+                contents = {child: inherited + text for child, text in zip(children, texts, strict=True)}
+                await self._for_each(children, lambda child: child._write(VARIABLES, contents[child], user="0"))
             if late_command:
                 await self._for_each(children, lambda child: child._run_first(late_command))
         except BaseException:
@@ -250,19 +328,11 @@ class BaseMachine(ABC, Generic[N]):
 
     async def _variables(self) -> bytes:
         try:
-            return await self._read_variables()
+            return await self._read(VARIABLES)
         except GuestError as error:
             if error.errno != errno.ENOENT:
                 raise
             return b""
-
-    @abstractmethod
-    async def _read_variables(self) -> bytes:
-        """Reads the file `VARIABLES`."""
-
-    @abstractmethod
-    async def _write_variables(self, contents: Mapping[Self, bytes]) -> None:
-        """Writes the file `VARIABLES` of each child, concurrently."""
 
     @abstractmethod
     async def _for_each(self, machines: Sequence[Self], work: Callable[[Self], Coroutine[Any, Any, None]]) -> None:
@@ -386,9 +456,9 @@ class BaseMachine(ABC, Generic[N]):
         """Records the result of an effect that this machine has won, for the other branches."""
         await self._api.call("POST", f"/v1/machines/{self.id}/claims", key=key, result=result)
 
-    async def _move(self, on: str | None = None, *, to: str | None = None) -> None:
-        """Moves the running machine to the node `on`, by default any other with room. `to` is the former name of `on`."""
-        self.node = (await self._api.call("POST", f"/v1/machines/{self.id}/move", to=on or to))["node"]
+    async def _move(self, on: str | None = None) -> None:
+        """Moves the running machine to the node `on`, by default any other with room."""
+        self.node = (await self._api.call("POST", f"/v1/machines/{self.id}/move", to=on))["node"]
 
     async def _kill(self) -> None:
         """Kills the machine. Does nothing if it has already exited."""
@@ -432,10 +502,6 @@ def id_of(side: BaseMachine[Any] | Checkpoint | str | None) -> str | None:
 def raise_first_failure(response: Mapping[str, Any]) -> None:
     for failure in response["failures"]:
         raise Error(failure["code"], f"{failure['id']}: {failure['message']}", failure["remedy"])
-
-
-def arguments_of(command: str | Sequence[str]) -> Sequence[str]:
-    return ["/bin/sh", "-c", command] if isinstance(command, str) else command
 
 
 def variables_of(chosen: Mapping[str, Any]) -> bytes:

@@ -24,8 +24,8 @@ class TenantQuota:
     own: Quota
     limits: Quota
     used: dict[str, int]
-    submit_builds: bool | None = None
-    """Whether its `submit` users may build images. None from an older node."""
+    submit_builds: bool
+    """Whether its `submit` users may build images."""
 
 
 @dataclass(frozen=True)

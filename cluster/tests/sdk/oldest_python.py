@@ -1,4 +1,4 @@
-"""Tests of the code that differs between versions of Python. They need no node and no packages.
+"""Tests of the code that differs between versions of Python. They need no node, and only the client's dependency.
 
 `deploy/package/test-python.sh` runs them with the oldest Python that the client supports, and with the host's.
 """

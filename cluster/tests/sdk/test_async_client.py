@@ -155,7 +155,7 @@ async def test_names_variables_and_first_command() -> None:
             assert [child.result for child in children] == [farfork.FirstResult(0, f"a b {c}\n", "") for c in (1, 2)]
         await parent.pause()
         await (await client.paused_machine("parent")).resume(on="node-0")
-        await parent.move(to="node-1")
+        await parent.move(on="node-1")
         assert await client.machine("parent") == parent
 
 

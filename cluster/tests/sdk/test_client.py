@@ -13,6 +13,7 @@ import sys
 import tarfile
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,7 @@ from conftest import eventually
 from mcp import ClientSession, StdioServerParameters, stdio_client
 
 CHECKOUT = Path(__file__).parents[3]
+IGNORE_CASES = json.loads((CHECKOUT / "crates/dockerfile/tests/dockerignore.json").read_bytes())["cases"]
 client = farfork.Client()
 # `client.test.mts` builds the same steps, which are then cached.
 DOCKERFILE = """FROM scratch AS wanted
@@ -48,6 +50,8 @@ class FakeNode(socketserver.UnixStreamServer):
 
 class FakeHandler(BaseHTTPRequestHandler):
     server: FakeNode
+    # Only then does it respond to `Expect: 100-continue`.
+    protocol_version = "HTTP/1.1"
 
     def do_POST(self) -> None:
         request, _, context = self.rfile.read(int(self.headers["Content-Length"])).partition(b"\n")
@@ -59,6 +63,7 @@ class FakeHandler(BaseHTTPRequestHandler):
             "/v1/builds": {"done": {"template": "cache.1", "workdir": "/app", "user": "app"}},
             "/v1/forks": {"children": [], "failures": []},
             "/v1/jobs": {"job": {"id": "1"}},
+            "/v1/machines/1/exec": {"error": {"code": "GUEST", "message": "denied", "remedy": "", "errno": errno.EACCES}},
         }
         response = responses[self.path]
         if self.server.refusals:
@@ -112,19 +117,57 @@ def test_programs_files_and_errors() -> None:
     assert refused.value.code == "UNKNOWN_TEMPLATE"
 
 
-def test_an_interrupt_kills_the_program() -> None:
+@pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGKILL])
+def test_the_program_ends_with_its_caller(stop: signal.Signals) -> None:
     with client.fork("py") as (machine,):
         script = f"import farfork; farfork.Client().machine('{machine.id}').run('echo $$ >/tmp/pid; exec sleep 900')"
         restore = "import signal; signal.signal(signal.SIGINT, signal.default_int_handler); "
         with subprocess.Popen([sys.executable, "-c", restore + script], stderr=subprocess.DEVNULL) as caller:
             eventually(lambda: not machine.run("test -s /tmp/pid", check=False).status)
-            caller.send_signal(signal.SIGINT)
+            caller.send_signal(stop)
         eventually(lambda: machine.run("kill -0 $(cat /tmp/pid)", check=False).status)
+
+
+def test_eval_times_out_even_if_the_code_ignores_the_interrupt() -> None:
+    with client.fork("py") as (machine,):
+        with pytest.raises(farfork.Error, match="did not finish"):
+            machine.eval("while True: pass", timeout=0.2)
+        assert machine.eval("6 * 7") == 42
+
+        machine.eval("import signal, time; signal.signal(signal.SIGINT, signal.SIG_IGN)")
+        with pytest.raises(farfork.Error) as raised:
+            machine.eval("time.sleep(600)", timeout=0.2)
+        assert raised.value.code == "DEADLINE_EXCEEDED"
+
+
+def test_a_program_survives_the_pause_that_ends_its_run() -> None:
+    with client.fork("py") as (machine,), ThreadPoolExecutor(1) as threads:
+        running = threads.submit(machine.run, "echo $$ >/tmp/pid; exec sleep 900")
+        eventually(lambda: not machine.run("test -s /tmp/pid", check=False).status)
+
+        machine.pause()
+        assert isinstance(running.exception(120), farfork.GuestError)
+
+        machine.resume()
+        machine.run("kill -0 $(cat /tmp/pid)")
+
+
+def test_guest_errors_have_the_errno_that_the_node_reports(fake: FakeNode) -> None:
+    with pytest.raises(farfork.GuestError) as raised:
+        farfork.Machine(fake.client._api, {"id": "1"}).run("true")
+    assert raised.value.errno == errno.EACCES
 
 
 def test_over_https() -> None:
     with farfork.Client("https://api.farfork.test:7443", token=os.environ["E2B_API_KEY"]).fork("py") as (machine,):
         assert machine.eval("{'a': [1]}") == {"a": [1]}
+        machine.write("/tmp/large", data := os.urandom(600_000))
+        assert machine.read("/tmp/large") == data
+
+    # The refusal arrives although the node reads none of the content.
+    with pytest.raises(farfork.Error) as refused:
+        machine.write("/tmp/large", bytes(32 << 20))
+    assert refused.value.code in ("ENDED", "UNKNOWN_MACHINE")
 
 
 @pytest.mark.parametrize("on", ["node-0", "node-1"])
@@ -350,7 +393,7 @@ def test_derived_template_keeps_the_main_process() -> None:
 def test_another_size_is_prepared_once() -> None:
     with pytest.raises(farfork.Error, match="cannot connect to 127.0.0.1:1"):
         client.prepare("docker://127.0.0.1:1/none")
-    larger = client.prepare("py", memory=320 << 20)
+    larger = client.prepare("py", ram=320 << 20)
     assert client.prepare("py", ram=320 << 20) == larger
     with client.fork(larger) as (machine,):
         assert 256 < int(machine.run("free -m | awk '/Mem/ { print $2 }'").stdout) <= 320 and machine.eval("6 * 7") == 42
@@ -404,12 +447,12 @@ def test_requests_for_container_images(fake: FakeNode) -> None:
     image, login = "docker://registry.test/app", ("registry.test", "ann", "password")
     credentials = {"registry.test": {"user": "ann", "secret": "password"}}
     fake.refusals = 1
-    fake.client.fork(image, vcpus=2, disk=1 << 30, login=login, pull=True, tenant="red", wait=60, limit=1 << 20)
+    fake.client.fork(image, vcpus=2, disk=1 << 30, login=login, pull=True, tenant="red", wait=60, memory_limit=1 << 20)
     refused, build, fork = fake.requests
     sizes = {"vcpus": 2, "disk_bytes": 1 << 30}
     assert refused == build == {"from": {"image": image}, **sizes, "credentials": credentials, "pull": True, "tenant": "red"}
     assert (fork["from"], fork["tenant"], fork["limit_bytes"]) == ({"template": "cache.1"}, "red", 1 << 20)
-    assert fork["terms"]["labels"] == {"farfork.template": image} and not fork.keys() & {"name", "env", "exec"}
+    assert fork["terms"]["labels"] == {"farfork.template": image}
 
     fake.client.submit(
         image, 1, command="true", memory_limit=1 << 20, node_labels={"zone": "a"}, max_parallel=2, output_limit=9
@@ -455,25 +498,48 @@ def test_template_is_derived_with_another_size() -> None:
         client.build_template("larger", "py", cpu_model="x86-64-v2")
 
 
-def test_dockerignore(fake: FakeNode, tmp_path: Path) -> None:
-    context, dockerfile = tmp_path / "context", tmp_path / "Dockerfile"
-    for name in "*", "a.log", "a.txt", "docs/a.md", "docs/keep/b.md", "src/a.log", "src/deep/a.tmp", "src/main":
+def packed(fake: FakeNode, directory: Path, names: list[str], rules: bytes) -> list[str]:
+    """Returns the files that a build sends from a context with these files."""
+    context = directory / "context"
+    context.mkdir(exist_ok=True)
+    for name in names:
         (context / name).parent.mkdir(parents=True, exist_ok=True)
         (context / name).touch()
-    os.mkfifo(context / "pipe")
-    (context / ".dockerignore").write_text("**")
-    dockerfile.write_text("FROM scratch\n")
+    (directory / "Dockerfile").write_text("FROM scratch\n")
+    (directory / "Dockerfile.dockerignore").write_bytes(rules)
 
-    def packed(rules: str) -> str:
-        (tmp_path / "Dockerfile.dockerignore").write_text(f"{rules}\n.dockerignore")
-        fake.client.build_template("app", context=context, dockerfile=dockerfile)
-        return " ".join(fake.files)
+    fake.client.build_template("app", context=context, dockerfile=directory / "Dockerfile")
+    return fake.files
 
-    assert packed("\ufeff*.log\r\n#*\r\n**/*.tmp\r\n/docs/\r\n!docs/keep") == "* a.txt docs/keep/b.md src/a.log src/main"
-    assert packed("*\n!src\n**.log\n**/deep") == "src/main"
-    assert packed("\\*\n?.[^l]*\n./x/../[c-e]ocs\nsrc/**\n ! src/m*") == "a.log src/main"
-    with pytest.raises(ValueError, match="dockerignore:2: invalid pattern"):
-        packed("a\n[b")
+
+@pytest.mark.parametrize("case", IGNORE_CASES, ids=lambda case: case["name"])
+def test_dockerignore(case: dict[str, Any], fake: FakeNode, tmp_path: Path) -> None:
+    if "invalid_line" in case:
+        with pytest.raises(ValueError, match=f"dockerignore:{case['invalid_line']}: invalid pattern"):
+            packed(fake, tmp_path, [], case["rules"].encode())
+    else:
+        assert packed(fake, tmp_path, case["excluded"] + case["kept"], case["rules"].encode()) == sorted(case["kept"])
+
+
+def test_the_ignore_file_of_a_dockerfile_takes_precedence_and_pipes_are_left_out(fake: FakeNode, tmp_path: Path) -> None:
+    (tmp_path / "context").mkdir()
+    (tmp_path / "context/.dockerignore").write_text("**")
+    os.mkfifo(tmp_path / "context/pipe")
+    assert packed(fake, tmp_path, ["a", "b"], b"b") == [".dockerignore", "a"]
+
+
+def test_encodings_of_an_ignore_file(fake: FakeNode, tmp_path: Path) -> None:
+    for encoding in "utf-8", "utf-16-le", "utf-16-be":
+        assert packed(fake, tmp_path, ["é", "kept"], "\ufeffé\r\n".encode(encoding)) == ["kept"]
+
+    for rules, message in [
+        ("é\n".encode("latin-1"), "dockerignore is not valid UTF-8"),
+        (b"\xff\xfea\0b", "dockerignore is not valid UTF-16"),
+        ("secret\n".encode("utf-16-le"), "dockerignore:1: .* NUL"),
+        ("a\n".encode("utf-32"), "dockerignore:1: .* NUL"),
+    ]:
+        with pytest.raises(ValueError, match=message):
+            packed(fake, tmp_path, [], rules)
 
 
 def test_default_address_follows_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -555,11 +621,11 @@ def test_groups() -> None:
     client.remove_network("shop")
 
 
-def test_networks_are_sent_only_if_joined(fake: FakeNode) -> None:
+def test_aliases_apply_to_all_joined_networks(fake: FakeNode) -> None:
     fake.client.fork("py", join=[], aliases=[])
     fake.client.fork("py", join=["a", "b"], aliases=["db"], allow=["example.com"])
     plain, joined = (request["terms"] for request in fake.requests)
-    assert "networks" not in plain
+    assert plain["networks"] == []
     assert joined["networks"] == [{"name": "a", "aliases": ["db"]}, {"name": "b", "aliases": ["db"]}]
 
     with pytest.raises(ValueError, match="aliases need join"):
