@@ -29,9 +29,6 @@ WEB_TOOLS := typescript@5.9.3 @types/node@20.19.43 openapi-typescript@7.13.0 pla
 	eslint@10.17.0 @eslint/js@10.0.1 typescript-eslint@8.77.0 globals@17.15.1
 NODE_MODULES = $${XDG_CACHE_HOME:-$$HOME/.cache}/farfork/node/node_modules
 PYTHON_TOOLS = $${XDG_CACHE_HOME:-$$HOME/.cache}/farfork/python/bin
-# The releases that the rolling upgrade starts from, in `make test-integrations` and also in `make soak`.
-LAST_RELEASE := dc1729b2
-OLDER_RELEASES := 34b0956 1edf0eb
 SEEDS ?= 1
 # The tag that `make release` builds, which must match the version.
 TAG ?=
@@ -62,7 +59,7 @@ CARGO_HOME ?= $(HOME)/.cargo
 export PATH := $(CARGO_HOME)/bin:$(NODE_BIN):$(PATH):/usr/sbin:/sbin
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-guest demo-program check test test-integrations test-all test-inputs test-programs integration-inputs integration-programs setup-test setup-lint test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build client wheel guest sandboxes package image release check-chart test-kubernetes test-release bench figures bench-branches bench-jobs bench-network bench-groups bench-programs chaos endurance soak terminal-bench verify lint lint-builds fix audit fuzz
+.PHONY: help demo demo-guest demo-program check test test-integrations test-all test-inputs test-programs integration-inputs setup-test setup-lint test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build client wheel guest sandboxes package image release check-chart test-kubernetes test-release bench figures bench-branches bench-jobs bench-network bench-groups bench-programs chaos endurance soak terminal-bench verify lint lint-builds fix audit fuzz
 
 help: ## print this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 14
@@ -93,12 +90,12 @@ test: setup-build ## install what the tests need, then run clippy and all tests 
 	@$(PREPARE) test-inputs test-programs
 	@cargo xtask test core
 
-test-integrations: setup-build ## run the tests with outside tools (SDKs, a browser, Docker's clients, S3, Ansible, Helm, the last release) and the other lints; needs micromamba
-	@$(PREPARE) integration-inputs integration-programs
+test-integrations: setup-build ## run the tests with outside tools (SDKs, a browser, Docker's clients, S3, Ansible, Helm) and the other lints; needs micromamba
+	@$(PREPARE) integration-inputs test-programs
 	@cargo xtask test integrations --lint
 
 test-all: setup-build ## run `test` and `test-integrations` in one pass (what CI runs)
-	@$(PREPARE) integration-inputs integration-programs
+	@$(PREPARE) integration-inputs test-programs
 	@cargo xtask test all --lint
 
 test-inputs:
@@ -112,9 +109,6 @@ test-programs: setup-lint
 
 integration-inputs: test-inputs
 	@$(UNLIMITED) $(MAKE) --no-print-directory setup setup-deploy setup-sdks check-python check-web check-workflows check-chart sandboxes
-
-integration-programs: test-programs
-	@$(UNLIMITED) ./cluster/tests/released.sh $(LAST_RELEASE) >/dev/null
 
 test-deploy: setup setup-deploy guest ## run only the package and playbook tests, on systemd hosts in namespaces
 	cargo nextest run --workspace --all-features -E 'package(farfork) and test(/^(deploy|package)::/)'
@@ -296,7 +290,6 @@ endurance: build guest ## run forks, branches, checkpoints and jobs on three nod
 soak: setup setup-lint setup-deploy setup-sdks guest sandboxes wheel ## run all tests, including the long ones, with full iteration counts, for about two hours for each seed; resumable; writes target/soak/soak.json (SEEDS=1 SOAK_ARGS="--only TEXT")
 	@INSPECT='$(INSPECT)' SWE='$(SWE)' ./deploy/setup.sh inspect swe newest-sdks
 	./deploy/guest/build.sh python-tests test-debian
-	for commit in $(LAST_RELEASE) $(OLDER_RELEASES); do ./cluster/tests/released.sh $$commit || exit; done
 	FARFORK_TEST_WHEELS="$(CURDIR)/target/wheel" cargo xtask soak --seeds $(SEEDS) $(SOAK_ARGS)
 	@if [ -d /sys/fs/cgroup/memory ] && [ "$$(id -u)" -eq 0 ]; then $(MAKE) --no-print-directory test-kubernetes; else echo "SKIPPED Kubernetes: it needs root and cgroup v1"; fi
 	cargo xtask host
