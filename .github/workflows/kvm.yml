@@ -22,7 +22,7 @@ jobs:
         part: ${{ fromJSON(github.event_name == 'push' && '["test-all", "bench"]' || '["soak", "bench"]') }}
     runs-on: ubuntu-24.04
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests make namespaces, cgroups and loop devices, and leave orphans for an init to reap.
       options: --privileged --cgroupns=host --init
     timeout-minutes: 360
@@ -32,23 +32,21 @@ jobs:
       # Without KVM the tests fail, instead of falling back to the software CPU.
       FARFORK_TEST_CPU: kvm
     steps:
-      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
-          # The upgrade tests build earlier releases.
-          fetch-depth: 0
       - name: Check the host
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           test -c /dev/kvm
           grep -qwE 'vmx|svm' /proc/cpuinfo
-      # With it, `make` installs the tools that Debian 12 lacks, such as a recent Node.js.
+      # With it, `make` installs the tools that Debian 12 lacks, such as Node.js 26.
       - name: Install micromamba
         if: matrix.part != 'bench'
         working-directory: /tmp
         run: |
-          curl -fsSL --retry 5 -o micromamba.tar.bz2 https://conda.anaconda.org/conda-forge/linux-64/micromamba-2.3.2-0.tar.bz2
-          echo '5512233cdd8564a671626081026dc861537a963baa06706baab08fac6f3bb9d2  micromamba.tar.bz2' | sha256sum --check
+          curl -fsSL --retry 5 -o micromamba.tar.bz2 https://conda.anaconda.org/conda-forge/linux-64/micromamba-2.9.0-0.tar.bz2
+          echo '8761c382127e6363bd9e0a2451aa3ef90d071a79133f736e2f759a3bf13040dd  micromamba.tar.bz2' | sha256sum --check
           tar -xjf micromamba.tar.bz2 -C /usr/local bin/micromamba
       - name: Test
         if: matrix.part != 'bench'
@@ -64,7 +62,7 @@ jobs:
           ln -s bench target/release/farfork-bench
           # The full run needs more memory than a runner has.
           target/release/farfork bench --targets --quick --report targets.html
-      - uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
+      - uses: actions/upload-artifact@cf430e030ddbb5b0abf93d22962f4752f3646cd9 # v7.0.2
         if: always()
         with:
           name: ${{ matrix.part }}
