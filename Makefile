@@ -24,9 +24,12 @@ DOCKER_PROGRAMS := docker-cli=29.5.2 docker-compose=2.40.1
 DOCKER_PYTHON := docker==7.2.0 mini-swe-agent==2.4.6 testcontainers==4.15.0
 # SWE-ReX comes first. It imports aiohttp without depending on it.
 SWE := swe-rex==1.4.0 aiohttp swebench==5.0.2
-# openapi-typescript needs TypeScript 5.
-WEB_TOOLS := typescript@5.9.3 @types/node@20.19.43 openapi-typescript@7.13.0 playwright-core@1.66.1 \
-	eslint@10.17.0 @eslint/js@10.0.1 typescript-eslint@8.77.0 globals@17.15.1
+# typescript-7 is the compiler. openapi-typescript and typescript-eslint import `typescript`, and need 5.x and less than 6.1.
+# smol-toml is the client's dependency.
+WEB_TOOLS := typescript-7@npm:typescript@7.1.2 typescript@5.9.3 @types/node@26.6.13 smol-toml@1.9.1 openapi-typescript@7.13.0 \
+	playwright-core@1.66.1 eslint@10.17.0 @eslint/js@10.0.1 typescript-eslint@8.80.0 globals@17.16.0
+# The dashboard's terminal. After a change, run crates/server/dashboard/vendor.sh update.
+XTERM := @xterm/xterm@6.0.0 @xterm/addon-fit@0.11.0 @xterm/addon-unicode11@0.9.0
 NODE_MODULES = $${XDG_CACHE_HOME:-$$HOME/.cache}/farfork/node/node_modules
 PYTHON_TOOLS = $${XDG_CACHE_HOME:-$$HOME/.cache}/farfork/python/bin
 SEEDS ?= 1
@@ -135,7 +138,7 @@ setup-python: ## install ruff, mypy, and the SDKs that tests are written against
 	@PYTHON_TOOLS="ruff==$(RUFF_VERSION) mypy==$(MYPY_VERSION) $(SDKS_PYTHON)" ./deploy/setup.sh python
 
 setup-web: ## install Node.js, and into the cache TypeScript, ESLint, Playwright and E2B's SDKs for JavaScript
-	@NODE_TOOLS="$(SDKS_NODE) $(WEB_TOOLS)" ./deploy/setup.sh web
+	@NODE_TOOLS="$(SDKS_NODE) $(WEB_TOOLS) $(XTERM)" ./deploy/setup.sh web
 
 setup-sdks: setup-python setup-web ## install what the tests of clients and the dashboard need: SDKs, Chromium, Harbor and Docker's clients
 	@HARBOR_VERSION=$(HARBOR_VERSION) DOCKER_PROGRAMS='$(DOCKER_PROGRAMS)' DOCKER_PYTHON='$(DOCKER_PYTHON)' ./deploy/setup.sh sdks
@@ -144,12 +147,14 @@ check-python: setup-python ## check format, lints and types of the Python code
 	"$(PYTHON_TOOLS)/ruff" format --check --quiet
 	"$(PYTHON_TOOLS)/ruff" check --quiet
 	"$(PYTHON_TOOLS)/mypy" --cache-dir "$${CARGO_TARGET_DIR:-target}/mypy"
+	"$(PYTHON_TOOLS)/mypy" --cache-dir "$${CARGO_TARGET_DIR:-target}/mypy" --python-version 3.10 \
+		python/farfork python/examples cluster/tests/sdk/oldest_python.py
 
 check-web: setup-web ## check lints and types of the TypeScript client, the dashboard and their tests
 	@# The client's types are generated anew, so it is always checked against the current docs/openapi.json.
-	./typescript/build.sh types
-	"$(NODE_MODULES)/.bin/tsc" --project typescript --typeRoots "$(NODE_MODULES)/@types" --noEmit
-	"$(NODE_MODULES)/.bin/tsc" --project crates/server/dashboard --noEmit
+	./typescript/build.sh check
+	./crates/server/dashboard/vendor.sh check
+	"$(NODE_MODULES)/typescript-7/bin/tsc" --project crates/server/dashboard --typeRoots "$(NODE_MODULES)" --noEmit
 	NODE_PATH="$(NODE_MODULES)" "$(NODE_MODULES)/.bin/eslint" --max-warnings 0
 
 check-workflows: ## check GitHub's workflows with actionlint, from the PATH or conda-forge; without it, reports a skip, or fails if CI=true

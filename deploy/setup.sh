@@ -3,6 +3,7 @@
 # usage: deploy/setup.sh build [lint] [test] [integrations] [python] [web] [sdks] [inspect] [swe] [newest-sdks] [package] [image] [helm] [kubernetes] [deploy] [workflows] [docs]
 set -eu
 progress=$(dirname "$0")/progress.sh
+nodejs_version=26
 
 need_package() { # need_package COMMAND DEBIAN_PACKAGE...
     command=$1
@@ -53,26 +54,25 @@ need_python() { # need_python NAME WHAT_IS_SKIPPED REQUIREMENT...
     echo "$*" >"$made/farfork-version"
 }
 
-# Like need_python, for harnesses that need Python 3.12, which Debian 12 does not have.
-need_harness() { # need_harness NAME REQUIREMENT...
+# Like need_python, for tools that need a newer Python than Debian 12 has: Harbor and Inspect need 3.12, and Ansible 3.13.
+# Not all of their dependencies support the newest Python.
+need_new_python() { # need_new_python NAME WHAT_IS_SKIPPED REQUIREMENT...
     interpreter=$(find_new_python)
-    if [ -z "$interpreter" ] && command -v micromamba >/dev/null 2>&1; then
-        micromamba create --yes --quiet --prefix "$cache/python3.12" --channel conda-forge python=3.12 || true
+    if [ -z "$interpreter" ] && conda_install "$cache/python3.13" python=3.13; then
         interpreter=$(find_new_python)
     fi
-    harness=$1
-    shift
+
     if [ -n "$interpreter" ]; then
-        need_python "$harness" "the test with $harness" "$@"
+        need_python "$@"
     else
-        echo "setup: there is no Python 3.12 or newer: the test with $harness will be SKIPPED" >&2
+        echo "setup: install Python 3.13 or newer, or micromamba to get it with: $2 will be SKIPPED" >&2
     fi
     unset interpreter
 }
 
 find_new_python() {
-    for python in python3 python3.13 python3.12 "$(pyenv root 2>/dev/null)"/versions/3.*/bin/python3 "$cache/python3.12/bin/python3"; do
-        if "$python" -c 'import sys; sys.exit(sys.version_info < (3, 12))' >/dev/null 2>&1; then
+    for python in python3 python3.13 "$(pyenv root 2>/dev/null)"/versions/3.*/bin/python3 "$cache/python3.13/bin/python3"; do
+        if "$python" -c 'import sys; sys.exit(sys.version_info < (3, 13))' >/dev/null 2>&1; then
             echo "$python"
             return 0
         fi
@@ -126,27 +126,23 @@ conda_install() { # conda_install DIRECTORY PACKAGE...
 }
 
 is_nodejs_recent() {
-    printf 'v20.19\n%s\n' "$(node --version 2>/dev/null)" | sort --check=quiet --version-sort && command -v npm >/dev/null 2>&1
+    printf 'v%s\n%s\n' "$nodejs_version" "$(node --version 2>/dev/null)" | sort --check=quiet --version-sort && command -v npm >/dev/null 2>&1
 }
 
-# Debian 13 has a Node.js that is recent enough; Debian 12 does not.
+# Debian's Node.js is too old.
 need_nodejs() {
     PATH=$cache/nodejs/bin:$PATH
     is_nodejs_recent && return 0
 
-    if conda_install "$cache/nodejs/prefix" 'nodejs=22'; then
-        # The prefix also has the programs of dependencies, such as openssl, which must stay off the PATH.
-        mkdir -p "$cache/nodejs/bin"
-        ln -sf ../prefix/bin/node ../prefix/bin/npm ../prefix/bin/npx "$cache/nodejs/bin"
-    else
-        need_package npm npm
-    fi
-
-    hash -r
-    if ! is_nodejs_recent; then
-        echo "error: Node.js $(node --version) is too old: install 20.19 or newer, or micromamba to get it with" >&2
+    if ! conda_install "$cache/nodejs/prefix" "nodejs=$nodejs_version"; then
+        echo "error: Node.js $nodejs_version or newer is missing: install it with its npm, or micromamba to get it with" >&2
         exit 1
     fi
+
+    # The prefix also has the programs of dependencies, such as openssl, which must stay off the PATH.
+    mkdir -p "$cache/nodejs/bin"
+    ln -sf ../prefix/bin/node ../prefix/bin/npm ../prefix/bin/npx "$cache/nodejs/bin"
+    hash -r
 }
 
 # Debian has no Terraform; conda-forge has.
@@ -162,14 +158,31 @@ need_terraform() {
 # Debian 12 has no current Compose, and its `docker` comes with an engine.
 need_docker_clients() {
     made=$cache/docker-cli
-    # shellcheck disable=SC2086
-    if [ "$(cat "$made/farfork-version" 2>/dev/null)" = "$DOCKER_PROGRAMS" ] || conda_install "$made" $DOCKER_PROGRAMS; then
-        echo "$DOCKER_PROGRAMS" >"$made/farfork-version"
-    else
-        echo "setup: install micromamba to get Docker's clients: tests of farfork docker will be SKIPPED" >&2
+    if [ "$(cat "$made/farfork-version" 2>/dev/null)" != "$DOCKER_PROGRAMS" ]; then
+        # shellcheck disable=SC2086
+        if conda_install "$made" $DOCKER_PROGRAMS; then
+            fix_compose_version "$made/bin/docker-compose" "${DOCKER_PROGRAMS##*docker-compose=}"
+            echo "$DOCKER_PROGRAMS" >"$made/farfork-version"
+        else
+            echo "setup: install micromamba to get Docker's clients: tests of farfork docker will be SKIPPED" >&2
+        fi
     fi
+
     # shellcheck disable=SC2086
     need_python docker-python "tests of farfork docker" $DOCKER_PYTHON
+}
+
+# conda-forge's build of Compose 5 reports the version "dev", which Inspect rejects. A wrapper puts the real one in its place.
+fix_compose_version() { # fix_compose_version PROGRAM VERSION
+    mv "$1" "$1.real"
+    cat >"$1" <<END
+#!/bin/sh
+case "\$*" in
+'compose version'* | version*) '$1.real' "\$@" | sed 's/dev/v$2/' ;;
+*) exec '$1.real' "\$@" ;;
+esac
+END
+    chmod +x "$1"
 }
 
 # The S3 server of the tests. Debian has none.
@@ -215,7 +228,8 @@ need_registry() {
 }
 
 if ! command -v cargo >/dev/null 2>&1; then
-    echo "error: cargo is missing: install Rust 1.95 or newer with rustup" >&2
+    rust=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' "$(dirname "$0")/../Cargo.toml")
+    echo "error: cargo is missing: install Rust $rust or newer with rustup" >&2
     exit 1
 fi
 
@@ -264,8 +278,9 @@ for what in "$@"; do
         need_python schemathesis "the test of the API by its description" "schemathesis==$SCHEMATHESIS_VERSION"
         ;;
     python)
+        # mypy checks the client for Python 3.10, where it imports tomli.
         # shellcheck disable=SC2086
-        need_python python "checks and tests in Python" $PYTHON_TOOLS 'flit_core>=3.11,<4'
+        need_python python "checks and tests in Python" $PYTHON_TOOLS flit_core==4.2.0 tomli==2.5.0
         ;;
     web)
         need_nodejs
@@ -274,12 +289,12 @@ for what in "$@"; do
         ;;
     sdks)
         need_package chromium-headless-shell chromium-headless-shell
-        need_harness harbor "harbor[e2b]==$HARBOR_VERSION"
+        need_new_python harbor "the tests with Harbor" "harbor[e2b]==$HARBOR_VERSION"
         need_docker_clients
         ;;
     inspect)
         # shellcheck disable=SC2086
-        need_harness inspect $INSPECT
+        need_new_python inspect "the tests with Inspect" $INSPECT
         ;;
     swe)
         # shellcheck disable=SC2086
@@ -300,7 +315,7 @@ for what in "$@"; do
         need_package rpmbuild rpm
         ;;
     deploy)
-        need_python ansible "tests of deployments" "ansible-core==$ANSIBLE_VERSION" "ansible-lint==$ANSIBLE_LINT_VERSION"
+        need_new_python ansible "tests of deployments" "ansible-core==$ANSIBLE_VERSION" "ansible-lint==$ANSIBLE_LINT_VERSION"
         need_terraform
         # Hosts are namespaces, which only root makes.
         if [ "$(id -u)" -eq 0 ]; then
