@@ -11,6 +11,7 @@ if [ ! -e "$made" ]; then
     mkdir -p "$cache/authorities"
     find /usr/local/share/ca-certificates -name '*.crt' -exec cp {} "$cache/authorities" \;
     python3 -m venv "$cache/venv"
+    # This is the release of uv that the tasks' tests request.
     "$cache/venv/bin/pip" install --quiet --disable-pip-version-check uv==0.7.13
     cat >"$cache/hook" <<'END'
 set -eu

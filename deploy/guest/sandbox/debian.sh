@@ -2,6 +2,7 @@
 # Installs the two Debians that E2B's SDKs expect, as tar archives. usage: debian.sh DIRECTORY
 set -eu
 packages=ca-certificates,curl,git,sudo,procps,iproute2,netbase,less,unzip,xz-utils,python3,python3-pip,python3-venv,python-is-python3
+# numpy 2.4 is the last for Debian 12's Python 3.11.
 libraries='ipython==9.19.1 numpy==2.4.6 pandas==3.1.2 matplotlib==3.11.2'
 
 umask 022
