@@ -269,7 +269,7 @@ impl Written {
     pub(crate) fn apply(&mut self, state: &mut State, at: Tick, command: Command) -> Result<()> {
         let entry = Entry { at, key: None, command };
         self.entries += 1;
-        self.bytes += u32::try_from(postcard::to_stdvec(&entry)?.len())?;
+        self.bytes += u32::try_from(postcard::to_vec(&entry)?.len())?;
         match apply(state, &entry) {
             CommandResponse::Refused(refusal) => anyhow::bail!("the control plane refused the log entry {entry}: {refusal}"),
             _ => Ok(()),

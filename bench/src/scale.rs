@@ -51,12 +51,12 @@ pub(crate) fn run(json: Option<&Path>, quick: bool) -> Result<()> {
     report.note(format!(
         "{NODES} nodes, {templates} templates with two copies each, and a job of {tasks} tasks with random results, of which each \
          node still has {TASKS_PER_NODE}. Its snapshot has {} MiB. The control has 100 templates and 2,000 tasks.",
-        postcard::to_stdvec(&states[1])?.len() >> 20
+        postcard::to_vec(&states[1])?.len() >> 20
     ));
     drop(states);
     let (largest, building) = timed(|| state(templates * 10, 2000));
     let largest = largest?;
-    let (snapshot, encoding) = timed(|| postcard::to_stdvec(&largest));
+    let (snapshot, encoding) = timed(|| postcard::to_vec(&largest));
     let snapshot = snapshot?;
     let (decoded, decoding) = timed(|| postcard::from_bytes::<State>(&snapshot));
     ensure!(decoded?.templates.len() == largest.templates.len(), "the snapshot has lost templates");

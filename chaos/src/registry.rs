@@ -23,7 +23,6 @@ use tokio::net::{TcpListener, TcpSocket};
 use tokio::runtime::{Builder, Runtime};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
-use tokio_rustls::rustls::crypto::ring::default_provider;
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 
 /// Time allowed for sent data to leave before the connection is reset.
@@ -147,7 +146,9 @@ impl Registry {
             about.not_after = date_time_ymd(2001, 1, 1);
         }
         let certificate = about.self_signed(&key).expect("failed to sign the certificate");
-        let tls = ServerConfig::builder_with_provider(Arc::new(default_provider())).with_safe_default_protocol_versions();
+        #[expect(deprecated, reason = "ring lacks post-quantum key exchange; see `rustls` in Cargo.toml")]
+        let provider = tokio_rustls::rustls::crypto::ring::default_provider();
+        let tls = ServerConfig::builder_with_provider(Arc::new(provider)).with_safe_default_protocol_versions();
         let shown = PrivateKeyDer::try_from(key.serialize_der()).expect("valid key");
         let tls =
             tls.expect("default TLS versions").with_no_client_auth().with_single_cert(vec![certificate.der().clone()], shown);

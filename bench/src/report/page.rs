@@ -6,7 +6,7 @@ use std::path::Path;
 
 use ::report::{Page, Table};
 use anyhow::{Context, Result};
-use maud::{PreEscaped, html};
+use maud::{Html, html};
 use serde::Serialize;
 
 use super::figures::{self, Ablation, Drawn, Figure, Measured};
@@ -119,7 +119,9 @@ fn page(reports: &BTreeMap<&str, Report>, figures: &Drawn<(&str, Figure)>, ablat
     page.text(&circumstances(reports).join(" "));
     page.text("Each figure has a control from the same run. Raw samples are in the JSON files next to this page.");
     for (name, Figure { title, caption, svg }) in &figures.whole {
-        page.heading(title).block(html! { (PreEscaped(svg)) }, &format!("![{title}]({})", picture(name))).text(caption);
+        page.heading(title)
+            .block(Html::from_already_escaped(svg.clone()), &format!("![{title}]({})", picture(name)))
+            .text(caption);
     }
     for reason in &figures.left_out {
         page.text(reason);

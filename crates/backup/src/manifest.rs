@@ -370,7 +370,7 @@ pub(crate) fn frame(format: u32, body: &[u8]) -> Vec<u8> {
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("backups are plain data")
+    postcard::to_vec(value).expect("backups are plain data")
 }
 
 pub(crate) fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Option<T> {

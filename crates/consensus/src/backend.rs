@@ -2,20 +2,19 @@
 
 use std::fs::File;
 
+use redb::StorageBackend;
 use redb::backends::FileBackend;
-use redb::{DatabaseError, StorageBackend};
 
 /// Wraps the database file in a redb backend.
-pub(super) fn backend(file: File) -> Result<impl StorageBackend, DatabaseError> {
-    let backend = FileBackend::new(file)?;
+pub(super) fn backend(file: File) -> impl StorageBackend {
+    let backend = FileBackend::new(file);
     #[cfg(feature = "testing")]
     let backend = testing::OptionalSync(backend);
-    Ok(backend)
+    backend
 }
 
 #[cfg(feature = "testing")]
 mod testing {
-    use std::io;
     use std::ops::Bound;
 
     use redb::backends::FileBackend;
@@ -27,27 +26,27 @@ mod testing {
     pub(super) struct OptionalSync(pub(super) FileBackend);
 
     impl StorageBackend for OptionalSync {
-        fn sync_data(&self) -> io::Result<()> {
+        fn sync_data(&self) -> Result<(), BackendError> {
             if Guard::Sync.stands() { self.0.sync_data() } else { Ok(()) }
         }
 
-        fn len(&self) -> io::Result<u64> {
+        fn len(&self) -> Result<u64, BackendError> {
             self.0.len()
         }
 
-        fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
             self.0.read(offset, out)
         }
 
-        fn set_len(&self, len: u64) -> io::Result<()> {
+        fn set_len(&self, len: u64) -> Result<(), BackendError> {
             self.0.set_len(len)
         }
 
-        fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
             self.0.write(offset, data)
         }
 
-        fn close(&self) -> io::Result<()> {
+        fn close(&self) -> Result<(), BackendError> {
             self.0.close()
         }
 

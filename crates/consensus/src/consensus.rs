@@ -27,7 +27,7 @@ use super::addresses::Router;
 use super::keys::KeyTracker;
 use super::leading::Leading;
 use super::network::{Lane, Network, Transport, TransportError};
-use super::wire::{self, Registration, Request, Response, Snapshot};
+use super::wire::{self, Appended, Registration, Request, Response, Snapshot};
 use super::{Changes, Disk, Log, Member, StateMachine, Types};
 
 /// Maximum time that the leader spends on a request from another member.
@@ -615,7 +615,8 @@ impl Inner {
         match request {
             Request::Append(request) => {
                 self.search.lock().heard = Some(Instant::now());
-                self.raft.append_entries(request).await.map_or_else(|error| stopped(&error), Response::Append)
+                let appended = self.raft.append_entries(request).await.map(Appended::of);
+                appended.map_or_else(|error| stopped(&error), Response::Append)
             }
             Request::Vote(request) => self.raft.vote(request).await.map_or_else(|error| stopped(&error), Response::Vote),
             Request::PreVote(request) => self.raft.pre_vote(request).await.map_or_else(|error| stopped(&error), Response::Vote),

@@ -130,7 +130,7 @@ impl Disk {
         // never used by a member, so it is safe to overwrite.
         let new = path.with_extension("new");
         let file = File::options().read(true).write(true).create(true).truncate(true).open(&new).map_err(failed)?;
-        let disk = Self::open_with(path, true, |builder| builder.create_with_backend(backend(file)?))?;
+        let disk = Self::open_with(path, true, |builder| builder.create_with_backend(backend(file)))?;
         std::fs::rename(&new, path).map_err(failed)?;
         let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
@@ -152,7 +152,7 @@ impl Disk {
         if file.metadata().map_err(failed)?.len() == 0 {
             return Err(DiskError::Damaged { what: format!("{} is empty", path.display()) });
         }
-        Self::open_with(path, false, |builder| builder.create_with_backend(backend(file)?))
+        Self::open_with(path, false, |builder| builder.create_with_backend(backend(file)))
     }
 
     /// Opens the store on a custom backend, for tests that simulate power failures.
@@ -350,7 +350,7 @@ impl Writing<'_> {
     ///
     /// # Errors
     /// Fails on an I/O error, or if the file is damaged.
-    pub fn remove_entries(&mut self, range: impl std::ops::RangeBounds<u64>) -> Result<(), DiskError> {
+    pub fn remove_entries(&mut self, range: impl redb::KeyRange<u64>) -> Result<(), DiskError> {
         self.entries.retain_in(range, |_, _| false).map_err(from_redb)
     }
 
@@ -442,7 +442,7 @@ fn entry_label(index: u64) -> String {
 /// # Panics
 /// If postcard cannot encode the value.
 pub fn encoded(label: &str, value: &impl Serialize) -> Vec<u8> {
-    let body = postcard::to_stdvec(value).expect("postcard can encode stored records");
+    let body = postcard::to_vec(value).expect("postcard can encode stored records");
     [&checksum(label, &body)[..], &body].concat()
 }
 

@@ -80,7 +80,7 @@ impl Applied {
     }
 
     fn snapshot(&self) -> SnapshotOf<Types, Vec<u8>> {
-        let bytes = postcard::to_stdvec(&*self.state).expect("postcard can encode the state");
+        let bytes = postcard::to_vec(&*self.state).expect("postcard can encode the state");
         SnapshotOf::<Types, Vec<u8>> { meta: self.meta(), snapshot: bytes }
     }
 }

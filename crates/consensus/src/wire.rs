@@ -3,7 +3,7 @@
 use control::command::{Command, CommandResponse, Key};
 use control::place::{Load, Loads};
 use control::state::Resources;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, VoteRequest, VoteResponse};
 use openraft::raft::{TransferLeaderRequest, TransferLeaderResponse};
 use openraft::type_config::alias::{LogIdOf, StoredMembershipOf, VoteOf};
 use serde::de::DeserializeOwned;
@@ -73,7 +73,7 @@ pub struct Snapshot {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Response {
     /// Response to [`Request::Append`].
-    Append(AppendEntriesResponse<Types>),
+    Append(Appended),
     /// Response to [`Request::Vote`] and [`Request::PreVote`].
     Vote(VoteResponse<Types>),
     /// Response to [`Request::Snapshot`].
@@ -98,6 +98,19 @@ pub enum Response {
     Loads(Loads),
     /// Response to [`Request::Demand`].
     Noted,
+}
+
+/// The outcome of a [`Request::Append`]. It leaves out the log IDs that the leader knows from its request.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Appended {
+    /// The follower has all entries of the request.
+    All,
+    /// The follower has the entries up to this one.
+    UpTo(Option<LogIdOf<Types>>),
+    /// The follower lacks the entry that precedes those of the request.
+    Conflict,
+    /// The follower has seen this later vote.
+    HigherVote(VoteOf<Types>),
 }
 
 /// Registration status of a node's current incarnation.
@@ -146,13 +159,38 @@ impl Request {
     }
 }
 
+impl Appended {
+    /// Converts the follower's result.
+    pub(crate) fn of(result: AppendResult<Types>) -> Self {
+        match result {
+            Ok(last) => Self::UpTo(last),
+            Err(AppendError::Conflict { log_id: _, hint: _ }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+
+    /// Returns the result of a request whose entries follow `previous` and end with `last`, or `None` if it cannot have this one.
+    pub(crate) fn into_result(
+        self,
+        previous: Option<LogIdOf<Types>>,
+        last: Option<LogIdOf<Types>>,
+    ) -> Option<AppendResult<Types>> {
+        Some(match self {
+            Self::All => Ok(last),
+            Self::UpTo(matching) => Ok(matching),
+            Self::Conflict => Err(AppendError::Conflict { log_id: previous?, hint: None }),
+            Self::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+        })
+    }
+}
+
 /// Encodes a message.
 ///
 /// # Panics
 /// Never: postcard can encode every message type.
 #[must_use]
 pub fn encode(message: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(message).expect("postcard can encode every message type")
+    postcard::to_vec(message).expect("postcard can encode every message type")
 }
 
 /// Decodes an untrusted message.

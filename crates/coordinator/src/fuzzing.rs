@@ -28,10 +28,10 @@ pub const TARGETS: [Target; 6] = [
 /// Decodes a join request, which unauthenticated clients can send to a voter, and a reply, which a new node takes from anyone.
 pub fn join_request(bytes: &[u8]) {
     if let Ok(reply) = join::decode_reply(bytes) {
-        assert_eq!(join::decode_reply(&postcard::to_stdvec(&reply).expect("a reply serializes")).ok(), Some(reply));
+        assert_eq!(join::decode_reply(&postcard::to_vec(&reply).expect("a reply serializes")).ok(), Some(reply));
     }
     if let Ok(request) = join::read(bytes) {
-        let again = postcard::to_stdvec(&request).expect("serialization cannot fail");
+        let again = postcard::to_vec(&request).expect("serialization cannot fail");
         assert_eq!(join::read(&again).ok(), Some(request));
     }
 }

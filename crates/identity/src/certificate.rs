@@ -337,6 +337,7 @@ fn time(unix_seconds: i64) -> Result<SystemTime, CertificateError> {
 
 /// Returns the crypto provider. Always pass it to rustls explicitly: the default lookup panics if two providers are compiled
 /// in.
+#[expect(deprecated, reason = "ring lacks post-quantum key exchange; see `rustls` in Cargo.toml")]
 pub fn provider() -> Arc<rustls::crypto::CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

@@ -21,7 +21,7 @@ pub struct OutputsRequest {
 }
 
 pub(crate) fn read_outputs(request: &OutputsRequest) -> Call<OutputsResponse> {
-    let body = postcard::to_stdvec(request).expect("serialization cannot fail");
+    let body = postcard::to_vec(request).expect("serialization cannot fail");
     Call::new(Method::POST, "/v1/between/outputs/read".to_owned(), body.into(), decode)
 }
 

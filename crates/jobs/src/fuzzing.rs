@@ -37,7 +37,7 @@ pub fn payload(bytes: &[u8]) {
 pub fn outputs(bytes: &[u8]) {
     if let Ok(copies) = Copies::decode(bytes, node()) {
         assert!(copies.records.iter().all(|(of, _)| of.node == node()));
-        let again = postcard::to_stdvec(&copies).expect("serialization cannot fail");
+        let again = postcard::to_vec(&copies).expect("serialization cannot fail");
         assert_eq!(Copies::decode(&again, node()).expect("re-encoded copies decode").records, copies.records);
     }
 }
@@ -98,7 +98,7 @@ pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
     vec![
         ("job_payload", "exec", of(exec, list, &[("A", "{input}")]).encode()),
         ("job_payload", "eval", of(Work::Eval("6 * {index}".to_owned()), Inputs::Count(300), &[]).encode()),
-        ("job_outputs", "one", postcard::to_stdvec(&copies).expect("serialization cannot fail")),
+        ("job_outputs", "one", postcard::to_vec(&copies).expect("serialization cannot fail")),
         ("kept_files", "file", archive.into_inner().expect("writing to memory cannot fail")),
     ]
 }

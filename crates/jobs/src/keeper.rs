@@ -165,7 +165,7 @@ impl Writer {
                 if others.is_empty() || copies.records.is_empty() {
                     return Ok(Kept::Here);
                 }
-                Bytes::from(postcard::to_stdvec(&copies).expect("serialization cannot fail"))
+                Bytes::from(postcard::to_vec(&copies).expect("serialization cannot fail"))
             };
             for other in others {
                 match self.send_copy(other, &message).await {

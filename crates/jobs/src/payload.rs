@@ -172,11 +172,11 @@ impl Payload {
         let volumes: Vec<_> = self.volumes.iter().map(|of| (&of.name, &of.path, Mode::from(of.mode))).collect();
         // Each format adds one part, and is needed if that part is not the default.
         let parts = [
-            (true, postcard::to_stdvec(self)),
-            (self.options != Options::default(), postcard::to_stdvec(&self.options)),
-            (!self.task_numbers.is_empty(), postcard::to_stdvec(&self.task_numbers)),
-            (!self.rate_limits.is_empty(), postcard::to_stdvec(&[cpu_millis, disk, network])),
-            (!volumes.is_empty(), postcard::to_stdvec(&volumes)),
+            (true, postcard::to_vec(self)),
+            (self.options != Options::default(), postcard::to_vec(&self.options)),
+            (!self.task_numbers.is_empty(), postcard::to_vec(&self.task_numbers)),
+            (!self.rate_limits.is_empty(), postcard::to_vec(&[cpu_millis, disk, network])),
+            (!volumes.is_empty(), postcard::to_vec(&volumes)),
         ];
         let format =
             (FORMAT_1..=FORMAT_5).zip(&parts).filter(|(_, part)| part.0).map(|(format, _)| format).max().unwrap_or(FORMAT_1);
@@ -191,7 +191,8 @@ impl Payload {
     /// Fails if the payload is malformed or exceeds a limit.
     pub fn decode(bytes: &[u8]) -> Result<Self, PayloadError> {
         let malformed = |what: &str| PayloadError::Malformed(what.to_owned());
-        let undecodable = |error: postcard::Error| PayloadError::Malformed(error.to_string());
+        let undecodable =
+            |error: postcard::DeserializerError<postcard::UnexpectedEnd, !>| PayloadError::Malformed(error.to_string());
         let (&format, body) = bytes.split_first().ok_or_else(|| malformed("it is empty"))?;
         if !(FORMAT_1..=FORMAT_5).contains(&format) {
             return Err(PayloadError::Malformed(format!("unknown format version {format}")));

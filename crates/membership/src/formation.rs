@@ -255,7 +255,7 @@ impl Membership {
 }
 
 fn encode(message: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(message).expect("serialization cannot fail")
+    postcard::to_vec(message).expect("serialization cannot fail")
 }
 
 #[cfg(test)]

@@ -252,7 +252,7 @@ async fn ask_voter(
 }
 
 pub(crate) fn encode_request(kind: &RequestKind) -> Bytes {
-    postcard::to_stdvec(&Request { version: VERSION, kind: kind.clone() }).expect("serialization cannot fail").into()
+    postcard::to_vec(&Request { version: VERSION, kind: kind.clone() }).expect("serialization cannot fail").into()
 }
 
 /// Encodes a request for the voter that has sent `reply`, with this node's log format if that voter accepts it.
@@ -325,7 +325,7 @@ pub fn requests() -> [(&'static str, Vec<u8>); 5] {
         ("clock", RequestKind::Clock),
         ("replace", replace),
     ]
-    .map(|(name, kind)| (name, postcard::to_stdvec(&Request { version: VERSION, kind }).expect("serialization cannot fail")))
+    .map(|(name, kind)| (name, postcard::to_vec(&Request { version: VERSION, kind }).expect("serialization cannot fail")))
 }
 
 /// Serves join requests on a voter.
@@ -336,7 +336,7 @@ impl RequestHandler for JoinHandler {
         let member = Arc::clone(&self.0);
         Box::pin(async move {
             let reply = member.handle_join_request(&presented, &request).await.unwrap_or_else(|refusal| refusal);
-            postcard::to_stdvec(&(reply, NEWEST)).expect("serialization cannot fail").into()
+            postcard::to_vec(&(reply, NEWEST)).expect("serialization cannot fail").into()
         })
     }
 }
@@ -519,7 +519,7 @@ mod tests {
 
     #[test]
     fn requests_to_older_voters_have_no_log_format() {
-        let reply = postcard::to_stdvec(&Reply::Clock { unix_ms: 1 }).unwrap();
+        let reply = postcard::to_vec(&Reply::Clock { unix_ms: 1 }).unwrap();
         assert_eq!(encode_request_after(&reply, &RequestKind::Renew), encode_request(&RequestKind::Renew));
     }
 }

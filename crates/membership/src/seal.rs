@@ -166,7 +166,7 @@ impl Sealed {
     /// Encodes the encrypted secret for storage.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("serialization cannot fail")
+        postcard::to_vec(self).expect("serialization cannot fail")
     }
 
     /// Decodes an encrypted secret.

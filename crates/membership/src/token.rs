@@ -69,7 +69,7 @@ impl JoinToken {
 
 impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut bytes = postcard::to_stdvec(self).expect("serialization cannot fail");
+        let mut bytes = postcard::to_vec(self).expect("serialization cannot fail");
         // Append a checksum, so that a mistyped token can be told apart from an expired token.
         let sum = blake3::hash(&bytes);
         bytes.extend(&sum.as_bytes()[..4]);

@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 
 /// A report that is built block by block, as HTML and as Markdown at the same time.
 #[derive(Debug)]
@@ -52,7 +52,7 @@ impl Page {
     }
 
     /// Adds a custom block, which the caller provides as both HTML and Markdown. The HTML may use the classes of `style.css`.
-    pub fn block(&mut self, html: Markup, markdown: &str) -> &mut Self {
+    pub fn block(&mut self, html: Html, markdown: &str) -> &mut Self {
         self.html += &html.into_string();
         self.markdown.extend(["\n", markdown, "\n"]);
         self
@@ -67,9 +67,9 @@ impl Page {
                     meta charset="utf-8";
                     meta name="viewport" content="width=device-width";
                     title { (self.title) }
-                    style { (PreEscaped(include_str!("style.css"))) }
+                    style { (Html::from_already_escaped_const(include_str!("style.css"))) }
                 }
-                body { h1 { (self.title) } (PreEscaped(&self.html)) }
+                body { h1 { (self.title) } (Html::from_already_escaped(self.html.clone())) }
             }
         };
         document.into_string()

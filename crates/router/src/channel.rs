@@ -20,7 +20,7 @@ const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(2));
 /// # Errors
 /// If the peer has exited, or the socket is full and does not block.
 pub fn send(socket: impl AsFd, message: &impl Serialize, descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
-    let bytes = postcard::to_stdvec(message).map_err(io::Error::other)?;
+    let bytes = postcard::to_vec(message).map_err(io::Error::other)?;
     if bytes.len() > MESSAGE_BYTES_MAX {
         return Err(io::Error::other("the message is too long"));
     }

@@ -54,7 +54,7 @@ pub(crate) async fn read_outputs(Shared(app): Shared<App>, request: Request) -> 
     let bytes = read_large_body(request, app.limits().body_bytes_max).await?;
     let asked: OutputsRequest = postcard::from_bytes(&bytes).map_err(|error| ApiError::bad_request(error.to_string()))?;
     let response = app.services().jobs.stored_outputs(asked).await?;
-    Ok(postcard::to_stdvec(&response).expect("serializing plain data cannot fail"))
+    Ok(postcard::to_vec(&response).expect("serializing plain data cannot fail"))
 }
 
 /// Stores a job's payload.
@@ -95,7 +95,7 @@ pub(crate) async fn task_output(
     QueryOf(from): QueryOf<LogQuery>,
 ) -> Result<Vec<u8>, ApiError> {
     let printed = app.services().jobs.running_task_output(JobId(job), task, from)?;
-    Ok(postcard::to_stdvec(&printed).expect("serializing plain data cannot fail"))
+    Ok(postcard::to_vec(&printed).expect("serializing plain data cannot fail"))
 }
 
 /// Performs an operation on a machine at another node's request.

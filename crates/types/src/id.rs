@@ -211,7 +211,7 @@ mod tests {
         for bad in ["", "-a", "a-", "A", "a/b", "a b", "ä", &"x".repeat(64)] {
             assert_eq!(bad.parse::<Tenant>(), Err(TenantError), "{bad}");
         }
-        let on_the_wire = postcard::to_stdvec("Not one").unwrap();
+        let on_the_wire = postcard::to_vec("Not one").unwrap();
         assert!(postcard::from_bytes::<Tenant>(&on_the_wire).is_err());
     }
 }

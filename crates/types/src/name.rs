@@ -231,7 +231,7 @@ mod tests {
 
     #[test]
     fn deserialized_names_are_validated() {
-        let read = |text: &str| postcard::from_bytes::<Name>(&postcard::to_stdvec(text).unwrap());
+        let read = |text: &str| postcard::from_bytes::<Name>(&postcard::to_vec(text).unwrap());
         assert!(read("warm").is_ok());
         assert!(read("a/b").is_err());
     }

@@ -139,7 +139,7 @@ mod tests {
     fn codes_are_distinct_and_stable_on_the_wire() {
         for (position, reason) in Reason::ALL.into_iter().enumerate() {
             // postcard writes an enum as its position: a reason that moved would change its meaning for old peers.
-            assert_eq!(postcard::to_stdvec(&reason).unwrap(), [u8::try_from(position).unwrap()], "{reason} moved in the list");
+            assert_eq!(postcard::to_vec(&reason).unwrap(), [u8::try_from(position).unwrap()], "{reason} moved in the list");
         }
         let codes: std::collections::BTreeSet<_> = Reason::ALL.iter().map(|reason| reason.code()).collect();
         assert_eq!(codes.len(), Reason::ALL.len());

@@ -27,7 +27,7 @@ fn check_invariants(map: &ExtentMap) {
     }
     assert_eq!(map.source_of(ExtentIndex(end)), None);
     assert_eq!(map.data_extent_count() as usize, model.iter().filter(|source| **source != Source::Zero).count());
-    let wire = postcard::to_stdvec(map).unwrap();
+    let wire = postcard::to_vec(map).unwrap();
     assert_eq!(&postcard::from_bytes::<ExtentMap>(&wire).unwrap(), map);
 }
 

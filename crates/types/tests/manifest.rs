@@ -253,7 +253,7 @@ fn only_a_disk_above_32_gib_needs_version_3() {
 fn only_version_3_allows_a_head_above_64_kib() {
     let state = vec![1; SMALL_HEAD_SIZE_MAX];
     assert!(matches!(Head { state: state.clone(), ..head() }.encode(), Err(HeadError::TooLarge { .. })));
-    let body = postcard::to_stdvec(&Head { state: state.clone(), ..head() }).unwrap();
+    let body = postcard::to_vec(&Head { state: state.clone(), ..head() }).unwrap();
     let len = u32::try_from(body.len()).unwrap().to_le_bytes();
     let frame = [&head_of(1).encode().unwrap()[..12], &len, &body].concat();
     assert_eq!(decode(&frame), Err(HeadError::TooLarge { bytes: frame.len() }));

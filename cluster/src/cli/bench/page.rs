@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use ::report::{Page, Table};
-use maud::{Markup, html};
+use maud::{Html, html};
 use tempfile::NamedTempFile;
 
 use super::error::BenchError;
@@ -89,7 +89,7 @@ fn page(report: &Report) -> Page {
     page
 }
 
-fn card(figure: &Figure) -> Markup {
+fn card(figure: &Figure) -> Html {
     html! {
         section {
             h2 { (figure.what) }

@@ -1,6 +1,6 @@
 //! Draws a histogram as SVG.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::figure::Figure;
 use super::samples::Bar;
@@ -17,7 +17,7 @@ const BAR_MAX: u32 = 30;
 const BAR_HEIGHT_MIN: u32 = 2;
 
 /// Draws the histogram of a figure. The bars with the median and the 99th percentile are highlighted.
-pub(super) fn histogram(figure: &Figure) -> Markup {
+pub(super) fn histogram(figure: &Figure) -> Html {
     let bars = &figure.histogram;
     let (Some(first), Some(last)) = (bars.first(), bars.last()) else { return html! {} };
     let most = bars.iter().map(|bar| bar.count).max().unwrap_or(1).max(1);

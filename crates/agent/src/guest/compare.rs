@@ -41,7 +41,7 @@ fn serve_with(guest: &Guest, volumes: &[String], stream: &mut VsockStream, reque
         CompareRequest::Merge { scope, winner, is_dry_run } => {
             merge(root(guest, volumes, false), &RefCell::new(stream), &scope, winner, is_dry_run)
         }
-        CompareRequest::Volumes => match postcard::to_stdvec(&guest.changes.volumes()) {
+        CompareRequest::Volumes => match postcard::to_vec(&guest.changes.volumes()) {
             Ok(list) => return send(stream, &FromAgent::Data(list)),
             Err(error) => Err(io::Error::other(error)),
         },

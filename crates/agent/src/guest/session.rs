@@ -176,7 +176,7 @@ fn mount_volume(guest: &Guest, slot: u8, mount: &Mount, fill: Fill) -> io::Resul
 
 /// Lists the `cow` volumes that are still attached. A later volume may have the path and the device of a detached one.
 fn list_comparable_volumes(guest: &Guest, stream: &mut VsockStream) -> Result<(), FrameError> {
-    match postcard::to_stdvec(&guest.volumes.attached_among(&guest.changes.volumes())) {
+    match postcard::to_vec(&guest.volumes.attached_among(&guest.changes.volumes())) {
         Ok(list) => send(stream, &FromAgent::Data(list)),
         Err(error) => respond(stream, Err(io::Error::other(error))),
     }

@@ -20,7 +20,7 @@ pub enum FrameError {
     #[error("frame too large: {bytes} bytes, the limit is {FRAME_MAX}")]
     TooLong { bytes: usize },
     #[error("malformed frame: {0}")]
-    Malformed(postcard::Error),
+    Malformed(postcard::DeserializerError<postcard::UnexpectedEnd, !>),
     #[error("a multi-frame message does not match its announced length")]
     Pieces,
     #[error("the connection was handed over to another handler")]
@@ -34,12 +34,14 @@ pub enum FrameError {
 /// # Errors
 /// If the message does not fit into a frame.
 pub fn encode<M: Serialize>(message: &M) -> Result<Vec<u8>, FrameError> {
-    let body = postcard::to_extend(message, vec![0; 4]).map_err(FrameError::Malformed)?;
-    let bytes = body.len() - 4;
+    let mut frame = vec![0; 4];
+    postcard::to_extend(message, &mut frame).expect("postcard can encode every message");
+
+    let bytes = frame.len() - 4;
     if bytes > FRAME_MAX {
         return Err(FrameError::TooLong { bytes });
     }
-    let mut frame = body;
+
     frame[..4].copy_from_slice(&u32::try_from(bytes).expect("at most 64 KiB").to_le_bytes());
     Ok(frame)
 }
@@ -51,7 +53,7 @@ pub fn encode<M: Serialize>(message: &M) -> Result<Vec<u8>, FrameError> {
 pub fn encode_long(message: &ToAgent) -> Result<Vec<Vec<u8>>, FrameError> {
     match encode(message) {
         Err(FrameError::TooLong { bytes }) if bytes <= LONG_MAX => {
-            let body = postcard::to_stdvec(message).map_err(FrameError::Malformed)?;
+            let body = postcard::to_vec(message).expect("postcard can encode every message");
             let first = ToAgent::Long { bytes: u32::try_from(bytes).expect("at most 4 MiB") };
             let pieces = body.chunks(PIECE).map(|piece| ToAgent::Data(piece.to_vec()));
             std::iter::once(first).chain(pieces).map(|message| encode(&message)).collect()
@@ -76,7 +78,7 @@ pub fn body_len(header: [u8; 4]) -> Result<usize, FrameError> {
 pub fn decode<M: DeserializeOwned>(body: &[u8]) -> Result<M, FrameError> {
     match postcard::take_from_bytes(body) {
         Ok((message, [])) => Ok(message),
-        Ok(_) => Err(FrameError::Malformed(postcard::Error::DeserializeBadEncoding)),
+        Ok(_) => Err(FrameError::Malformed(postcard::DeserializerError::TrailingBytes)),
         Err(error) => Err(FrameError::Malformed(error)),
     }
 }

@@ -391,7 +391,7 @@ struct Corrupt<'a>(Local<'a>, Rng);
 
 impl Tree for Corrupt<'_> {
     fn call(&mut self, request: Request) -> std::io::Result<Response> {
-        let mut bytes = postcard::to_stdvec(&self.0.call(request)?).unwrap();
+        let mut bytes = postcard::to_vec(&self.0.call(request)?).unwrap();
         for _ in 0..self.1.usize(..6).saturating_sub(3) {
             let at = self.1.usize(..bytes.len());
             bytes[at] = [self.1.u8(..), 0, b'/', b'.', bytes[at].wrapping_add(1), 0xff][self.1.usize(..6)];

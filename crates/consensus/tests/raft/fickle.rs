@@ -59,20 +59,20 @@ fn change(bytes: &mut Vec<u8>, change: &Change) {
 }
 
 impl StorageBackend for VolatileDisk {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, redb::BackendError> {
         Ok(self.0.lock().unwrap().now.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), redb::BackendError> {
         let mut contents = self.0.lock().unwrap();
         contents.call()?;
         let at = usize::try_from(offset).unwrap();
-        let there = contents.now.get(at..at + out.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
+        let there = contents.now.get(at..at + out.len()).ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?;
         out.copy_from_slice(there);
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), redb::BackendError> {
         let mut contents = self.0.lock().unwrap();
         contents.call()?;
         let what = Change::Length(len);
@@ -81,7 +81,7 @@ impl StorageBackend for VolatileDisk {
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), redb::BackendError> {
         let mut contents = self.0.lock().unwrap();
         contents.call()?;
         if !contents.skips_sync {
@@ -92,7 +92,7 @@ impl StorageBackend for VolatileDisk {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), redb::BackendError> {
         let mut contents = self.0.lock().unwrap();
         contents.call()?;
         let what = Change::Write(offset, data.to_vec());

@@ -243,5 +243,5 @@ fn update_derived(state: &mut State) {
 }
 
 fn request_digest(command: &Command) -> Digest {
-    Digest::of(&postcard::to_stdvec(command).expect("commands are plain data"))
+    Digest::of(&postcard::to_vec(command).expect("commands are plain data"))
 }

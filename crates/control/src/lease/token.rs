@@ -28,7 +28,7 @@ impl Claims {
     pub(super) fn sign(&self, key: &LeaseKey) -> Vec<u8> {
         let mut token = vec![0; MAC_SIZE];
         token.push(LAYOUT);
-        let mut token = postcard::to_extend(self, token).expect("plain data");
+        postcard::to_extend(self, &mut token).expect("plain data");
         let (mac, signed) = token.split_at_mut(MAC_SIZE);
         mac.copy_from_slice(blake3::keyed_hash(&key.0, signed).as_bytes());
         debug_assert!(token.len() <= TOKEN_SIZE_MAX);

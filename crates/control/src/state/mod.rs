@@ -115,7 +115,7 @@ impl State {
     /// Never: states are plain data.
     #[must_use]
     pub fn hash(&self) -> Digest {
-        Digest::of(&postcard::to_stdvec(self).expect("states are plain data"))
+        Digest::of(&postcard::to_vec(self).expect("states are plain data"))
     }
 
     /// Returns whether any job is unfinished, so that tasks compete with other machines for capacity.

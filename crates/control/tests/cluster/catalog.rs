@@ -180,10 +180,10 @@ fn later_copies_of_outputs_are_of_format_6_and_end_with_their_job() {
     cluster.lose(2);
     assert_eq!(cluster.steps(3, &Inventory::new()), fetch);
 
-    let before = postcard::to_stdvec(&cluster.state).unwrap();
+    let before = postcard::to_vec(&cluster.state).unwrap();
     cluster.run(Command::Catalog { node: node(3), step: CatalogStep::CopiedOutputs(group, 1) }).unwrap();
     assert_eq!(cluster.state.output_holders(&group), [1, 2, 3].map(node));
-    let sixth = postcard::to_stdvec(&cluster.state).unwrap();
+    let sixth = postcard::to_vec(&cluster.state).unwrap();
     assert!(sixth.starts_with(&[&before[..], &[6]].concat()));
     assert_eq!(postcard::from_bytes(&sixth).as_ref(), Ok(&cluster.state));
     assert!((before.len() + 1..sixth.len()).all(|cut| postcard::from_bytes::<State>(&sixth[..cut]).is_err()));

@@ -148,9 +148,9 @@ fn merge_states_are_dropped_before_other_checkpoints() {
 #[test]
 fn a_state_keeps_its_old_encoding_until_it_has_a_history() {
     let mut cluster = Cluster::new(2, 10);
-    let before = postcard::to_stdvec(&cluster.state).unwrap();
+    let before = postcard::to_vec(&cluster.state).unwrap();
     checkpoint(&mut cluster, 1, "default", 1);
-    let after = postcard::to_stdvec(&cluster.state).unwrap();
+    let after = postcard::to_vec(&cluster.state).unwrap();
     assert_eq!(after[..=before.len()], [&before[..], &[4]].concat());
     assert_eq!(postcard::from_bytes::<State>(&after).unwrap(), cluster.state);
 }

@@ -84,11 +84,11 @@ fn copy_follows_its_node_through_repairs() {
 #[test]
 fn states_are_of_format_1_unless_a_machine_is_paused() {
     // The empty state must encode as in the first release: one zero each for the time, the epoch and ten collections.
-    assert_eq!(postcard::to_stdvec(&State::default()).unwrap(), [0; 12]);
+    assert_eq!(postcard::to_vec(&State::default()).unwrap(), [0; 12]);
     let state = paused_on_node_2().state;
     assert!(!format!("{state:?}").contains("its secret") && state.node_older_than(2).is_some());
     let without = State { paused: Default::default(), ..state.clone() };
-    let [first, mut second] = [&without, &state].map(|state| postcard::to_stdvec(state).unwrap());
+    let [first, mut second] = [&without, &state].map(|state| postcard::to_vec(state).unwrap());
     assert!(second.starts_with(&first));
     assert_eq!((postcard::from_bytes(&first), postcard::from_bytes(&second)), (Ok(without), Ok(state)));
     assert!((first.len() + 1..second.len()).all(|cut| postcard::from_bytes::<State>(&second[..cut]).is_err()));

@@ -37,7 +37,7 @@ fn token_admits_learners_until_it_is_replaced_or_revoked() {
     assert_eq!(join(&mut cluster, b"first", 1, b"key"), Err(Refusal::NodeExists(node(1))));
     let named = Command::UseToken { token: Digest::of(b"first"), node: node(4), proven: Digest::of(b"key"), name: spot() };
     assert!(matches!(cluster.run(named), Err(Refusal::OtherName(_))));
-    assert_eq!(postcard::from_bytes::<State>(&postcard::to_stdvec(&cluster.state).unwrap()).unwrap(), cluster.state);
+    assert_eq!(postcard::from_bytes::<State>(&postcard::to_vec(&cluster.state).unwrap()).unwrap(), cluster.state);
     put(&mut cluster, b"second");
     assert_eq!(join(&mut cluster, b"first", 4, b"key"), Err(Refusal::BadToken));
     cluster.run(Command::Pool(PoolStep::Remove(spot()))).unwrap();

@@ -35,7 +35,7 @@ fn records_change_together_or_not_at_all() {
     assert_eq!(listed(&cluster.state, ""), ["a/1=hunter2", "b=y"]);
     assert_eq!(listed(&cluster.state, "a/"), ["a/1=hunter2"]);
     assert!(!format!("{:?}", cluster.state).contains("hunter2"));
-    assert_eq!(postcard::from_bytes::<State>(&postcard::to_stdvec(&cluster.state).unwrap()).unwrap(), cluster.state);
+    assert_eq!(postcard::from_bytes::<State>(&postcard::to_vec(&cluster.state).unwrap()).unwrap(), cluster.state);
 
     cluster.run(change("red", &[("a/1", Some("hunter2"), None), ("b", Some("y"), None)])).unwrap();
     cluster.run(change("white", &[("a/1", Some("other"), None)])).unwrap();
@@ -47,7 +47,7 @@ fn a_snapshot_remembers_that_keys_were_removed() {
     let mut cluster = Cluster::new(1, 10);
     cluster.run(Command::ForgetKeys(Vec::new())).unwrap();
 
-    let restored: State = postcard::from_bytes(&postcard::to_stdvec(&cluster.state).unwrap()).unwrap();
+    let restored: State = postcard::from_bytes(&postcard::to_vec(&cluster.state).unwrap()).unwrap();
     assert_eq!(restored.format(), WITH_KEY_REMOVAL);
     assert_eq!(restored, cluster.state);
 }

@@ -28,13 +28,13 @@ fn secret(name: &str, id: u128) -> Command {
 #[test]
 fn a_state_keeps_its_old_encoding_while_it_has_no_quota() {
     let mut cluster = Cluster::new(2, 10);
-    let before = postcard::to_stdvec(&cluster.state).unwrap();
+    let before = postcard::to_vec(&cluster.state).unwrap();
     cluster.run(Command::Tenants(TenantStep::SetQuota(None, Quota { machines: Some(3), ..Quota::default() }))).unwrap();
-    let after = postcard::to_stdvec(&cluster.state).unwrap();
+    let after = postcard::to_vec(&cluster.state).unwrap();
     assert_eq!(after[..=before.len()], [&before[..], &[5]].concat());
     assert_eq!(postcard::from_bytes::<State>(&after).unwrap(), cluster.state);
     cluster.run(Command::Tenants(TenantStep::SetQuota(None, Quota::default()))).unwrap();
-    assert_eq!(postcard::to_stdvec(&cluster.state).unwrap().len(), before.len());
+    assert_eq!(postcard::to_vec(&cluster.state).unwrap().len(), before.len());
 }
 
 #[test]
@@ -43,7 +43,7 @@ fn a_snapshot_keeps_which_tenants_have_submit_builds() {
     for is_allowed in [true, false] {
         cluster.run(Command::Tenants(TenantStep::SetSubmitBuilds(Tenant::default(), is_allowed))).unwrap();
 
-        let restored: State = postcard::from_bytes(&postcard::to_stdvec(&cluster.state).unwrap()).unwrap();
+        let restored: State = postcard::from_bytes(&postcard::to_vec(&cluster.state).unwrap()).unwrap();
         assert_eq!(restored.tenants.submit_builds.contains(&Tenant::default()), is_allowed);
         assert_eq!(restored.format(), WITH_KEY_REMOVAL);
     }
@@ -62,6 +62,6 @@ fn secrets_are_bounded_and_never_printed() {
     cluster.run(secret("7", 100)).unwrap();
     let stored = &cluster.state.tenants.secrets[&Tenant::default()];
     assert_eq!((&*stored.certificate, stored.named["7"].id.as_u128(), stored.named["7"].version), ("7", 7, 2));
-    assert_eq!(postcard::from_bytes::<State>(&postcard::to_stdvec(&cluster.state).unwrap()).unwrap(), cluster.state);
+    assert_eq!(postcard::from_bytes::<State>(&postcard::to_vec(&cluster.state).unwrap()).unwrap(), cluster.state);
     assert!(!format!("{:?} {1} {1:?}", cluster.state, secret("a", 1)).contains("hunter2"));
 }

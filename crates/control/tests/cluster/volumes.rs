@@ -159,7 +159,7 @@ fn states_with_volumes_are_of_format_3() {
     let state = with_volume().state;
     assert!(!format!("{state:?}").contains("its token") && state.node_older_than(3).is_some());
     let without = State { volumes: Default::default(), ..state.clone() };
-    let [first, third] = [&without, &state].map(|state| postcard::to_stdvec(state).unwrap());
+    let [first, third] = [&without, &state].map(|state| postcard::to_vec(state).unwrap());
     assert!(third.starts_with(&[&first[..], &[3, 0]].concat()));
     assert_eq!(postcard::from_bytes(&third), Ok(state));
     assert!((first.len() + 1..third.len()).all(|cut| postcard::from_bytes::<State>(&third[..cut]).is_err()));
@@ -255,7 +255,7 @@ fn volume_may_return_to_a_checkpoint_until_another_machine_locks_it() {
         step(&mut cluster, 2, allowed).unwrap();
         assert!(may_revert(&cluster, 7) && !may_revert(&cluster, 8));
     }
-    assert_eq!(postcard::from_bytes::<State>(&postcard::to_stdvec(&cluster.state).unwrap()).unwrap(), cluster.state);
+    assert_eq!(postcard::from_bytes::<State>(&postcard::to_vec(&cluster.state).unwrap()).unwrap(), cluster.state);
 
     step(&mut cluster, 2, lock(8, 3)).unwrap();
     assert!(!may_revert(&cluster, 7));

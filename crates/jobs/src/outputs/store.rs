@@ -397,7 +397,8 @@ impl Store {
         }
         let mut database = self.database.write();
         self.removed_bytes.store(0, Ordering::Relaxed);
-        let compacted = catch_panic(|| database.compact().map_err(from_redb)).and_then(|done| done);
+        let compacted =
+            catch_panic(|| database.compact(redb::CompactionMode::Balanced).map_err(from_redb)).and_then(|done| done);
         compacted.map(drop).map_err(|error| self.io_error(&error))
     }
 
@@ -425,8 +426,7 @@ impl Store {
             {
                 let mut outputs = writing.open_table(OUTPUTS).map_err(from_redb)?;
                 let (first, last) = key_range(job);
-                for item in outputs.extract_from_if(&first[..]..=&last[..], |_, _| true).map_err(from_redb)?.take(REMOVE_BATCH)
-                {
+                for item in outputs.extract_if(&first[..]..=&last[..], |_, _| true).map_err(from_redb)?.take(REMOVE_BATCH) {
                     let (_, output) = item.map_err(from_redb)?;
                     self.removed_bytes.fetch_add(output.value().len() as u64, Ordering::Relaxed);
                     removed += 1;

@@ -180,7 +180,8 @@ fn decompress(block: &[u8]) -> Result<Bytes, BadFrame> {
 }
 
 fn message<M: Serialize>(kind: Kind, message: &M) -> Bytes {
-    let mut frame = postcard::to_extend(message, vec![0; HEADER_SIZE]).expect("messages always serialize");
+    let mut frame = vec![0; HEADER_SIZE];
+    postcard::to_extend(message, &mut frame).expect("messages always serialize");
     let header = Header { kind, body_len: frame.len() - HEADER_SIZE };
     frame[..HEADER_SIZE].copy_from_slice(&header.encode());
     frame.into()
@@ -211,7 +212,7 @@ pub enum BadFrame {
     #[error("truncated frame: the data ended before the frame was complete")]
     Truncated,
     #[error("malformed frame: {0}")]
-    Malformed(postcard::Error),
+    Malformed(postcard::DeserializerError<postcard::UnexpectedEnd, !>),
     #[error("frame has {0} trailing bytes")]
     TrailingBytes(usize),
     #[error("response includes {bytes} bytes of hash pages; the maximum is 64 KiB")]

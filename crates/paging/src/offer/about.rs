@@ -23,7 +23,7 @@ impl About {
     /// Encodes the metadata for a reader.
     pub fn encode(&self) -> Vec<u8> {
         let nonce = self.nonce.map(|nonce| nonce.0);
-        postcard::to_stdvec(&(self.pattern_pages, self.sends_patches, &self.related, nonce)).expect("metadata serializes")
+        postcard::to_vec(&(self.pattern_pages, self.sends_patches, &self.related, nonce)).expect("metadata serializes")
     }
 
     /// Decodes a holder's metadata. Returns the default if it is invalid.
@@ -56,7 +56,7 @@ mod tests {
         assert_eq!(postcard::from_bytes::<Option<u64>>(&new.encode()), Ok(Some(7)));
         assert_eq!(postcard::from_bytes::<(Option<u64>, bool)>(&new.encode()), Ok((Some(7), true)));
 
-        let old = postcard::to_stdvec(&(new.pattern_pages, true, &new.related)).unwrap();
+        let old = postcard::to_vec(&(new.pattern_pages, true, &new.related)).unwrap();
         assert!(new.encode().starts_with(&old));
         assert_eq!(About::decode(&old), About { nonce: None, ..new });
     }

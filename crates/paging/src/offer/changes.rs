@@ -53,7 +53,9 @@ impl Changes {
         if self.0.is_empty() {
             return None;
         }
-        Some(postcard::to_extend(&self.0, MAGIC.to_vec()).expect("digests serialize"))
+        let mut bytes = MAGIC.to_vec();
+        postcard::to_extend(&self.0, &mut bytes).expect("digests serialize");
+        Some(bytes)
     }
 
     /// Decodes a holder's changes. Returns `None` if the bytes are something else, such as a hash page.

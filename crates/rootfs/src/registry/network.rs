@@ -22,7 +22,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
-use tokio_rustls::rustls::{self, ClientConfig, crypto};
+use tokio_rustls::rustls::{self, ClientConfig};
 use tower::{Service, ServiceExt};
 
 use super::addresses::is_public;
@@ -113,7 +113,7 @@ impl Network {
         timeouts: Timeouts,
     ) -> Result<Self, RegistryError> {
         let trust = Arc::new(Trust::load(host, certificates)?);
-        let tls = ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
+        let tls = ClientConfig::builder_with_provider(Arc::new(super::trust::provider()))
             // Some corporate registries support only TLS 1.2.
             .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
             .expect("ring supports TLS 1.2 and 1.3")
@@ -311,7 +311,8 @@ mod tests {
     async fn proxy_tunnels_to_the_registry_or_reports_its_refusal() {
         for (status, refusal) in [("200 OK", None), ("407 Who", Some("proxy authorization required"))] {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let proxies = Matcher::builder().https(format!("http://user:hunter2@{}", listener.local_addr().unwrap())).build();
+            let proxies =
+                Matcher::builder().https(format!("http://user:hunter2@{}", listener.local_addr().unwrap())).build_lossy();
             let network = Network::new("registry.example", &[], proxies, Timeouts::default()).unwrap();
             let through = async {
                 let mut stream = network.tcp(&origin("https://registry.example").unwrap(), "registry.example").await?;

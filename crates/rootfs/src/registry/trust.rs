@@ -46,7 +46,7 @@ impl Trust {
                 }
             }
         }
-        let algorithms = crypto::ring::default_provider().signature_verification_algorithms;
+        let algorithms = provider().signature_verification_algorithms;
         Ok(Self { registry: registry.to_owned(), roots, known, unreadable, algorithms })
     }
 
@@ -128,4 +128,10 @@ fn files(directory: &Path) -> io::Result<Vec<PathBuf>> {
 fn read(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let text = fs::read(path).map_err(|error| error.to_string())?;
     identity::pem::certificates(&text).map_err(|error| error.to_string())
+}
+
+/// Returns the cryptography of connections to registries.
+#[expect(deprecated, reason = "ring lacks post-quantum key exchange; see `rustls` in Cargo.toml")]
+pub(super) fn provider() -> crypto::CryptoProvider {
+    crypto::ring::default_provider()
 }

@@ -38,7 +38,7 @@ pub(super) fn config(work: &Path) -> PullConfig {
     PullConfig {
         credentials: crate::CredentialSource::Files(vec![work.join("auth.json")]),
         certificates: vec![work.join("certs.d")],
-        proxies: Matcher::builder().build(),
+        proxies: Matcher::builder().build_lossy(),
         timeouts,
         allows_private: true,
         layers: None,

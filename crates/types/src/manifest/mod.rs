@@ -161,11 +161,10 @@ impl Head {
     /// [`HeadError`] if [`Head::decode`] would reject the result.
     pub fn encode(&self) -> Result<Vec<u8>, HeadError> {
         self.validate()?;
-        let malformed = |source| HeadError::Malformed { source };
-        let mut body = postcard::to_stdvec(self).map_err(malformed)?;
+        let mut body = postcard::to_vec(self).expect("plain data");
         let version = self.version();
         if version >= 2 {
-            body = postcard::to_extend(&self.cpuid, body).map_err(malformed)?;
+            postcard::to_extend(&self.cpuid, &mut body).expect("plain data");
         }
         if FRAME_SIZE + body.len() > self.size_max() {
             return Err(HeadError::TooLarge { bytes: FRAME_SIZE + body.len() });
@@ -382,7 +381,7 @@ pub enum HeadError {
     #[error("the manifest has trailing bytes")]
     TrailingBytes,
     #[error("failed to decode the manifest body ({source})")]
-    Malformed { source: postcard::Error },
+    Malformed { source: postcard::DeserializerError<postcard::UnexpectedEnd, !> },
     #[error("the manifest has too many {what}: {count} (maximum {most})")]
     TooMany { what: &'static str, count: usize, most: usize },
     #[error("the manifest is version 2 but has no CPUID entries")]

@@ -393,7 +393,7 @@ fn offset_in(ports: &Range<u16>, port: u16) -> Option<u16> {
 }
 
 fn saved<D: Device>(device: &D) -> SavedDevice {
-    let state = postcard::to_stdvec(&device.save()).expect("device states are plain data");
+    let state = postcard::to_vec(&device.save()).expect("device states are plain data");
     SavedDevice { name: D::NAME.to_owned(), state }
 }
 
@@ -402,7 +402,7 @@ fn restored<D: Device>(device: &mut D, devices: &[SavedDevice]) -> Result<(), Ba
 }
 
 fn saved_virtio<D: VirtioDevice>(device: &Transport<D>) -> SavedDevice {
-    let state = postcard::to_stdvec(&device.save()).expect("device states are plain data");
+    let state = postcard::to_vec(&device.save()).expect("device states are plain data");
     SavedDevice { name: D::NAME.to_owned(), state }
 }
 

@@ -23,7 +23,7 @@ pub(crate) struct Changes {
 #[derive(Debug, PartialEq, Eq, Error)]
 pub(crate) enum BadChanges {
     #[error("changes that cannot be decoded: {0}")]
-    Malformed(postcard::Error),
+    Malformed(postcard::DeserializerError<postcard::UnexpectedEnd, !>),
     #[error("changes for {0} regions")]
     Regions(usize),
     #[error("changes outside their region, or out of order")]
@@ -39,7 +39,7 @@ impl Changes {
 
     /// Encodes the changes of all regions.
     pub(crate) fn encode(regions: &[Self]) -> Vec<u8> {
-        postcard::to_stdvec(regions).expect("plain data")
+        postcard::to_vec(regions).expect("plain data")
     }
 
     /// Decodes and validates the changes of all regions. Workers are not trusted.

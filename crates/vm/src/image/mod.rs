@@ -417,7 +417,7 @@ impl Image {
             let regions = self.regions.iter().map(|region| (region.map.clone(), region.next_layer().0)).collect();
             let state = self.state.encode();
             let wire = WireImage { class: self.class.into(), state, identity_page: self.identity_page, regions };
-            postcard::to_stdvec(&wire).expect("plain data")
+            postcard::to_vec(&wire).expect("plain data")
         })
     }
 

@@ -353,7 +353,7 @@ fn read_new_blocks(image: &Image, logs: &[Arc<Log>], shared: &Blocks, demand: &m
 fn decode(inner: &Inner, image: &Image, blocks: Blocks) -> Result<Code, PoolError> {
     let step = |step| move |source| PoolError::Step { step, source };
     let request = blocks.request(image);
-    let bytes = postcard::to_stdvec(&request).expect("plain data");
+    let bytes = postcard::to_vec(&request).expect("plain data");
     let input = memfd::create("farfork-decode-request", bytes.len() as u64).map_err(step("memfd_create"))?;
     input.write_all_at(&bytes, 0).map_err(step("writing a decode request"))?;
     drop((request, bytes));

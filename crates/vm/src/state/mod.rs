@@ -149,7 +149,7 @@ pub enum StateError {
     #[error("the machine state was written by a build with different KVM structure sizes")]
     ForeignLayout,
     #[error("cannot decode the machine state ({source})")]
-    Malformed { source: postcard::Error },
+    Malformed { source: postcard::DeserializerError<postcard::UnexpectedEnd, !> },
     #[error("the machine state has {bytes} trailing bytes")]
     TrailingBytes { bytes: usize },
     #[error("the machine state's {what} is out of range")]
@@ -191,9 +191,9 @@ impl MachineState {
     /// Encodes the state for a manifest.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let encoded = match self.version() {
-            VERSION => postcard::to_stdvec(&(VERSION, SIZES, self)),
-            VERSION_WITH_VOLUMES => postcard::to_stdvec(&(VERSION_WITH_VOLUMES, SIZES, self, &self.volumes.mounts)),
-            version => postcard::to_stdvec(&(version, SIZES, self, &self.volumes)),
+            VERSION => postcard::to_vec(&(VERSION, SIZES, self)),
+            VERSION_WITH_VOLUMES => postcard::to_vec(&(VERSION_WITH_VOLUMES, SIZES, self, &self.volumes.mounts)),
+            version => postcard::to_vec(&(version, SIZES, self, &self.volumes)),
         };
         encoded.expect("plain data")
     }
@@ -281,7 +281,7 @@ impl MachineState {
             let msrs = a.msrs.iter().zip(&b.msrs).filter(|(a, b)| a != b && !RUNNING_MSRS.contains(&a.0));
             found.extend(msrs.map(|(a, b)| format!("vCPU {index}: MSR {:#x} is {:#x}, was {:#x}", a.0, a.1, b.1)));
         }
-        let bytes = |chip: &kvm_irqchip| postcard::to_stdvec(chip).expect("plain data");
+        let bytes = |chip: &kvm_irqchip| postcard::to_vec(chip).expect("plain data");
         let chips = self.irqchips.iter().zip(&other.irqchips).filter(|(a, b)| bytes(a) != bytes(b));
         found.extend(chips.map(|(chip, _)| format!("interrupt controller {}", chip.chip_id)));
         // Ignore the time at which each PIT channel's count was loaded, which a fork does not preserve.

@@ -289,7 +289,7 @@ impl Builder {
         let map = |bytes| types::ExtentMap::from_data(extents(bytes), &[], types::LayerIndex(0));
         let regions = class.regions().into_iter().map(|(_, bytes)| (map(bytes), 0)).collect();
         let image = WireImage { class: class.into(), state: state.encode(), identity_page: None, regions };
-        let image = postcard::to_stdvec(&image).expect("plain data");
+        let image = postcard::to_vec(&image).expect("plain data");
         let encoded = protocol::encode(&ToWorker::Fork { id: types::MachineId::from_uuid(uuid::Uuid::nil()), image });
         let read = protocol::decode(&encoded).map_err(|error| failure("decoding a request", &io::Error::other(error)));
         let read = read.and_then(|request| match request {

@@ -51,7 +51,7 @@ pub enum BadMessage {
     #[error("a worker protocol message has version {0}, but this farfork uses version {VERSION}")]
     UnknownVersion(u16),
     #[error("cannot decode a message: {0}")]
-    Malformed(postcard::Error),
+    Malformed(postcard::DeserializerError<postcard::UnexpectedEnd, !>),
     #[error("a worker protocol message has {0} unexpected trailing bytes")]
     TrailingBytes(usize),
 }
@@ -416,7 +416,8 @@ pub(crate) fn encode<M: Serialize>(message: &M) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(256);
     bytes.extend_from_slice(&MAGIC);
     bytes.extend_from_slice(&VERSION.to_le_bytes());
-    postcard::to_extend(message, bytes).expect("plain data")
+    postcard::to_extend(message, &mut bytes).expect("plain data");
+    bytes
 }
 
 /// Encodes a message without allocating. It must fit into `buffer`.

@@ -46,7 +46,7 @@ pub(crate) fn all(state: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
         ("zygote-failed", encode(&FromZygote::Failed(failure()))),
         ("build", encode(&ToWorker::Build { class, is_awaited: true })),
         ("layers", encode(&ToWorker::Layers)),
-        ("fork", encode(&ToWorker::Fork { id: id(), image: postcard::to_stdvec(&image).expect("valid") })),
+        ("fork", encode(&ToWorker::Fork { id: id(), image: postcard::to_vec(&image).expect("valid") })),
         ("boot-probe", encode(&ToWorker::BootProbe { id: id() })),
         ("freeze", encode(&ToWorker::Freeze { may_fork: true, is_tracked: false, arriving: vec![vec![1..2, 4..8]] })),
         ("pause", encode(&ToWorker::Pause)),

@@ -484,7 +484,7 @@ fn child_does_not_reuse_parent_ports() {
 #[test]
 fn invalid_device_states_are_rejected() {
     let good = Driver::new(Rng).transport.save();
-    let bytes = postcard::to_stdvec(&good).unwrap();
+    let bytes = postcard::to_vec(&good).unwrap();
     let mut refused = 0;
     for at in 0..bytes.len() {
         for value in [0, 1, 3, 0x7F, 0xFF] {
