@@ -9,9 +9,9 @@ use crate::background::Background;
 use crate::report::{self, Outcome};
 use crate::{kvm, nextest};
 
-/// The tests that need tools which Debian does not have, the sandbox images, or an earlier release.
+/// The tests that need tools which Debian does not have, or the sandbox images.
 const INTEGRATIONS: &str = "binary_id(farfork-bucket::s3) or binary_id(farfork::node) and \
-    test(/^(deploy|schemathesis|builds::docker|cluster::(bucket|dashboard|sdks|upgrade))::|^cluster::backups::.*bucket/)";
+    test(/^(deploy|schemathesis|builds::docker|cluster::(bucket|dashboard|sdks))::|^cluster::backups::.*bucket/)";
 /// The tests that only compute, with no real clock, so that they may run at any speed. None of them needs KVM.
 const COMPUTING: &str = "binary_id(farfork-server::simulation) or binary_id(farfork-pages::transfer) or package(farfork-control) \
     or binary_id(farfork-consensus::raft) and test(/^members::/)";

@@ -154,10 +154,7 @@ impl Lab {
         let rootfs = image.path().to_str().context("the path of the temporary directory is not UTF-8")?;
         let disk_mib = (mib * 3 / 2 + written_mib * 5 / 4 + 256).next_multiple_of(2);
         let (memory, disk) = (format!("{memory_mib}MiB"), format!("{disk_mib}MiB"));
-        self.command(
-            node,
-            &["template", "build", name, "--rootfs", rootfs, "--memory", &memory, "--disk", &disk, "--main", MAIN],
-        )
+        self.command(node, &["template", "build", name, "--rootfs", rootfs, "--ram", &memory, "--disk", &disk, "--main", MAIN])
     }
 
     /// Creates a data directory whose store has the template with `mib` MiB of files. Each template is built only once.

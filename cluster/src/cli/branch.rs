@@ -36,7 +36,7 @@ pub struct Arguments {
     #[arg(short = 'n', long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=COUNT_MAX))]
     count: u64,
     /// Maximum private memory of each child; writes to its disk do not count [default: the machine's limit]
-    #[arg(long = "memory-limit", alias = "limit", value_name = "SIZE", value_parser = size::parse)]
+    #[arg(long = "memory-limit", value_name = "SIZE", value_parser = size::parse)]
     limit: Option<u64>,
     /// Connect each child to the node's guest network
     #[arg(long)]

@@ -149,12 +149,7 @@ pub(crate) async fn merge(arguments: MergeArguments, context: &Context) -> Resul
         };
         merged.changes.iter().map(line).chain(conflicts).chain([outcome + "\n", effects_table(&merged.effects)]).collect()
     })?;
-    Ok(if merged.conflicts.is_empty() { code_without_conflicts(&merged.left_out) } else { Code::Conflict }.into())
-}
-
-/// Returns the exit code of a merge without conflicts. An older node does not merge the target of a `--path` that is a link.
-fn code_without_conflicts(left_out: &BTreeMap<String, String>) -> Code {
-    if left_out.values().any(|reason| reason == "symlink") { Code::Partial } else { Code::Ok }
+    Ok(if merged.conflicts.is_empty() { Code::Ok } else { Code::Conflict }.into())
 }
 
 /// Names what was not compared, unless the JSON output has it.
@@ -166,7 +161,6 @@ fn print_left_out(left_out: &BTreeMap<String, String>, context: &Context) {
         let why = match reason.as_str() {
             "volume" => "a volume that is not compared",
             "mount" => "another file system is mounted there",
-            "symlink" => "the target of this symbolic link",
             "missing" => "no such path",
             other => other,
         };
@@ -191,19 +185,4 @@ fn details(change: &FileChange) -> String {
     let changed = parts.iter().filter(|part| part(old) != part(new)).map(|part| format!("{} -> {}", part(old), part(new)));
     let changed: Vec<String> = changed.collect();
     if changed.is_empty() { String::new() } else { format!("  ({})", changed.join(", ")) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn merge_is_partial_if_a_named_link_was_not_followed() {
-        for (reason, expected) in
-            [("symlink", Code::Partial), ("excluded", Code::Ok), ("mount", Code::Ok), ("missing", Code::Ok)]
-        {
-            let left_out = BTreeMap::from([("/app".to_owned(), reason.to_owned())]);
-            assert_eq!(code_without_conflicts(&left_out), expected, "{reason}");
-        }
-    }
 }

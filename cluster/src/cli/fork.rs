@@ -81,7 +81,7 @@ pub struct Arguments {
     #[arg(short = 'n', long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=COUNT_MAX))]
     count: u64,
     /// RAM, a multiple of 2MiB [default: the template's; 1GiB for a container image; 64MiB for a built-in guest]
-    #[arg(long = "ram", alias = "memory", value_name = "SIZE", conflicts_with = "from", value_parser = size::parse)]
+    #[arg(long = "ram", value_name = "SIZE", conflicts_with = "from", value_parser = size::parse)]
     memory: Option<u64>,
     /// Disk size, a multiple of 2MiB up to 256GiB [default: the template's; 20GiB for a container image]
     #[arg(long, value_name = "SIZE", conflicts_with_all = ["guest", "from"], value_parser = super::template::disk_size)]
@@ -93,7 +93,7 @@ pub struct Arguments {
     #[arg(long, value_name = "N", conflicts_with = "from", value_parser = clap::value_parser!(u64).range(1..=32))]
     vcpus: Option<u64>,
     /// Maximum private memory of each child; writes to its disk do not count [default: all of its RAM, or a branched machine's limit]
-    #[arg(long = "memory-limit", alias = "limit", value_name = "SIZE", value_parser = size::parse)]
+    #[arg(long = "memory-limit", value_name = "SIZE", value_parser = size::parse)]
     limit: Option<u64>,
     /// Make each child verify its memory against the image and check that its identity is unique; probe guest only
     #[arg(long)]
@@ -401,7 +401,7 @@ async fn source(id: &str, context: &Context) -> Result<ForkSource, CliError> {
 /// Returns the template of the checkpoint that has this ID or ID suffix.
 async fn checkpoint_template(given: &str, context: &Context) -> Result<Option<String>, CliError> {
     let Ok(short) = ShortId::parse(given) else { return Ok(None) };
-    // Older nodes and those outside a cluster have no list of objects.
+    // A node outside a cluster has no list of objects.
     let Ok(answer) = context.client.list_objects().await else { return Ok(None) };
     let is_meant = |name: &String| {
         FullName::parse(name).ok().and_then(|full| names::checkpoint_id(&full.name)).is_some_and(|id| short.matches(&id))

@@ -51,7 +51,7 @@ Examples:
         #[command(flatten)]
         group: GroupArgument,
         /// Node to move to [default: any other with room]
-        #[arg(long, alias = "to", value_name = "NODE")]
+        #[arg(long, value_name = "NODE")]
         on: Option<String>,
     },
     /// Kill the running and paused machines that a network connects

@@ -87,7 +87,7 @@ pub struct MoveArguments {
     #[arg(value_name = "MACHINE", value_parser = names::machine)]
     id: String,
     /// Node to move to [default: any other with room]
-    #[arg(long = "on", alias = "to", value_name = "NODE")]
+    #[arg(long = "on", value_name = "NODE")]
     to: Option<String>,
 }
 

@@ -5,14 +5,14 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
+use clap::Args;
 
 use super::error::CliError;
 use super::node_names::NodeNames;
-use super::output::{Output, ids, or_dash, short, table, table_of};
+use super::output::{Output, ids, or_dash, short, table_of};
 use super::progress::first_cell;
 use super::{Context, size};
-use api::wire::{Lifecycle, Listed, Machine, MachinesAnswer, MachinesQuery, State, format_settled};
+use api::wire::{Lifecycle, Listed, Machine, MachinesAnswer, MachinesQuery, format_settled};
 
 /// Timeout for the number of paused machines.
 const PAUSED_TIMEOUT: Duration = Duration::from_millis(500);
@@ -51,22 +51,6 @@ pub struct Arguments {
     /// Continue a list after the machine with this full ID
     #[arg(long, value_name = "ID", conflicts_with = "paused", value_parser = parse_full_id)]
     pub(super) after: Option<uuid::Uuid>,
-    /// Columns of the table, also with --paused; --wide takes precedence
-    #[arg(long, env = "FARFORK_LS_LAYOUT", value_enum, default_value_t)]
-    pub(super) layout: Layout,
-}
-
-/// The released layouts of `ls` and `ls --paused`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub(super) enum Layout {
-    /// With names and templates
-    #[default]
-    // An empty variable counts as unset.
-    #[value(alias = "")]
-    Current,
-    /// Exactly as in release 34b0956, for scripts that select columns by position
-    #[value(name = "34b0956")]
-    Legacy,
 }
 
 fn parse_full_id(text: &str) -> Result<uuid::Uuid, &'static str> {
@@ -75,7 +59,7 @@ fn parse_full_id(text: &str) -> Result<uuid::Uuid, &'static str> {
 
 pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<ExitCode, CliError> {
     if arguments.paused {
-        return super::pause::list(arguments.quiet, arguments.layout, context).await;
+        return super::pause::list(arguments.quiet, context).await;
     }
     let state = if arguments.all { Listed::All } else { Listed::Running };
     let (label, limit, after) = (arguments.label.clone(), arguments.limit, arguments.after.map(types::MachineId::from_uuid));
@@ -85,7 +69,6 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
     let nodes = NodeNames::resolve(context, listed.chain(unheard.iter().copied().map(Some))).await;
     context.output.answer(&answer.raw, || match arguments.quiet {
         true => ids(machines.iter().map(|machine| machine.id)),
-        false if arguments.layout == Layout::Legacy && !arguments.wide => to_legacy_text(machines, &nodes),
         false => to_text(machines, &nodes, arguments.wide),
     })?;
     if context.output == Output::Table {
@@ -151,30 +134,6 @@ fn to_text(machines: &[Machine], nodes: &NodeNames, is_wide: bool) -> String {
         row
     });
     table_of(&head, &[5, 10, 11], rows)
-}
-
-/// Formats [`Layout::Legacy`], in which a machine is `running` until it has exited.
-fn to_legacy_text(machines: &[Machine], nodes: &NodeNames) -> String {
-    let now = identity::clock::wall();
-    let rows = machines.iter().map(|machine| {
-        let state = match (&machine.ended, machine.state) {
-            (Some(ended), _) => ended.reason.clone(),
-            (None, State::Running) => "running".to_owned(),
-            (None, State::Ended) => "ended".to_owned(),
-        };
-        [
-            short(machine.id.as_uuid()),
-            nodes.get(machine.node),
-            short(machine.image.as_uuid()),
-            or_dash(machine.parent.map(|parent| short(parent.as_uuid()))),
-            state,
-            format_settled(machine.settled_percent),
-            size::age(machine.created_unix_ms, now),
-            first_cell(machine.first_us, &machine.stages_us),
-        ]
-    });
-
-    table(["MACHINE", "NODE", "IMAGE", "PARENT", "STATE", "SETTLED", "AGE", "FIRST us"], &[5, 6, 7], rows.collect())
 }
 
 pub(super) fn labels(labels: &BTreeMap<String, String>) -> String {

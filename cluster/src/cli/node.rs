@@ -52,6 +52,9 @@ Examples:
 pub struct Arguments {
     #[command(subcommand)]
     pub(super) command: Option<nodes::Command>,
+    /// Print the number of this program's log format, and exit. All nodes of a cluster must have the same
+    #[arg(long)]
+    print_log_format: bool,
     /// Data directory, which no other node may use [default: $XDG_STATE_HOME/farfork; for root: /var/lib/farfork]
     #[arg(long, env = "FARFORK_DATA", value_name = "PATH")]
     data: Option<PathBuf>,
@@ -120,7 +123,7 @@ pub struct Arguments {
     #[arg(long, env = "FARFORK_BUILD_PRIVATE_ADDRESSES")]
     build_private_addresses: bool,
     /// Label that jobs can select, as KEY=VALUE; nodes with the same `zone` are near one another. May be repeated
-    #[arg(long = "node-label", alias = "label", value_name = "KEY=VALUE", value_parser = label, help_heading = "Cluster")]
+    #[arg(long = "node-label", value_name = "KEY=VALUE", value_parser = label, help_heading = "Cluster")]
     label: Vec<(String, String)>,
     /// Total memory limit for machines and images. Near it, idle machines are paged out. Forks beyond it are refused, and machines that grow past it are killed [default: 90 % of the host's or container's memory in a cluster, otherwise no limit]
     #[arg(long, value_name = "SIZE", value_parser = size::parse, help_heading = "Cluster")]
@@ -289,6 +292,11 @@ fn guest_network(text: &str) -> Result<GuestRange, String> {
 }
 
 pub(crate) fn run(arguments: &Arguments, socket: Option<PathBuf>) -> Result<ExitCode, CliError> {
+    if arguments.print_log_format {
+        super::output::print(format!("{}\n", control::state::format::NEWEST).as_bytes())?;
+        return Ok(types::ExitCode::Ok.into());
+    }
+
     let settings = arguments.settings(socket)?;
 
     // The daemon has not set up its log yet.

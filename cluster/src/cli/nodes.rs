@@ -93,7 +93,7 @@ pub struct ExplainArguments {
     #[arg(short = 'n', long, default_value_t = 1)]
     count: u64,
     /// Maximum private memory of each machine
-    #[arg(long = "memory-limit", alias = "limit", value_name = "SIZE", value_parser = size::parse)]
+    #[arg(long = "memory-limit", value_name = "SIZE", value_parser = size::parse)]
     limit: Option<u64>,
 }
 
@@ -152,8 +152,7 @@ fn to_text(answer: &ClusterAnswer) -> String {
             (_, true) => format!("{}, cordoned", node.life),
             _ => node.life.clone(),
         };
-        // Older nodes do not report `in_use`.
-        let in_use = node.in_use.as_ref().unwrap_or(&node.taken);
+        let in_use = &node.in_use;
         let role = match (answer.leader == Some(node.id), node.role, node.votes) {
             (true, ..) => "leader",
             (_, Role::Voter, true) => "voter",

@@ -4,13 +4,13 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use api::wire::{Lifecycle, NameRequest, PausedMachine, ResumeRequest, Resumed, Template};
+use api::wire::{Lifecycle, NameRequest, ResumeRequest, Resumed, Template};
 use clap::Args;
 use types::Name;
 
 use super::error::CliError;
 use super::lifetime::milliseconds;
-use super::ls::{Layout, labels};
+use super::ls::labels;
 use super::names::machine;
 use super::node_names::NodeNames;
 use super::output::{Output, ids, or_dash, short, shown_as, table};
@@ -92,15 +92,11 @@ pub(crate) async fn snapshot(arguments: SnapshotArguments, context: &Context) ->
     Ok(ExitCode::SUCCESS)
 }
 
-pub(super) async fn list(quiet: bool, layout: Layout, context: &Context) -> Result<ExitCode, CliError> {
+pub(super) async fn list(quiet: bool, context: &Context) -> Result<ExitCode, CliError> {
     let answer = context.client.list_paused().await?;
     let machines = &answer.value.machines;
     if quiet {
         context.output.answer(&answer.raw, || ids(machines.iter().map(|machine| machine.id)))?;
-        return Ok(ExitCode::SUCCESS);
-    }
-    if layout == Layout::Legacy {
-        context.output.answer(&answer.raw, || to_legacy_text(machines))?;
         return Ok(ExitCode::SUCCESS);
     }
 
@@ -119,14 +115,4 @@ pub(super) async fn list(quiet: bool, layout: Layout, context: &Context) -> Resu
     let head = ["MACHINE", "NAME", "TEMPLATE", "STATE", "ON NODES", "AGE", "LABELS"];
     context.output.answer(&answer.raw, || table(head, &[5], rows.collect()))?;
     Ok(ExitCode::SUCCESS)
-}
-
-/// Formats [`Layout::Legacy`].
-fn to_legacy_text(machines: &[PausedMachine]) -> String {
-    let rows = machines.iter().map(|machine| {
-        let copies: Vec<String> = machine.copies.iter().map(|node| short(node.as_uuid())).collect();
-        let age = size::age(machine.created_unix_ms, identity::clock::wall());
-        [short(machine.id.as_uuid()), age, copies.join(" "), labels(&machine.labels)]
-    });
-    table(["MACHINE", "AGE", "ON NODES", "LABELS"], &[1], rows.collect())
 }

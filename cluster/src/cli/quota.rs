@@ -50,7 +50,7 @@ enum Command {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum LimitName {
     Machines,
-    #[value(name = "ram", alias = "memory")]
+    #[value(name = "ram")]
     Memory,
     Vcpus,
     Stored,
@@ -67,7 +67,7 @@ struct Limits {
     #[arg(long, value_name = "N")]
     machines: Option<u64>,
     /// Sum of their RAM sizes
-    #[arg(long = "ram", alias = "memory", value_name = "SIZE", value_parser = size::parse)]
+    #[arg(long = "ram", value_name = "SIZE", value_parser = size::parse)]
     memory: Option<u64>,
     /// Sum of their vCPUs
     #[arg(long, value_name = "N")]
@@ -164,7 +164,6 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         }
     };
 
-    // Nodes of earlier releases refuse this, so it comes before any other change.
     if let Some(submit_builds) = submit_builds {
         context.client.set_permissions(&tenant, &Permissions { submit_builds }).await?;
     }

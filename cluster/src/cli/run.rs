@@ -126,7 +126,7 @@ pub struct Arguments {
     #[arg(long, value_name = "SIZE", value_parser = limits::output_limit)]
     output_limit: Option<u64>,
     /// Maximum private memory of each machine, which is reserved for it [default: no limit, and the template's estimated need is reserved]
-    #[arg(long = "memory-limit", alias = "memory", value_name = "SIZE", value_parser = limits::memory)]
+    #[arg(long = "memory-limit", value_name = "SIZE", value_parser = limits::memory)]
     memory: Option<u64>,
     /// CPUs that placement reserves for each machine [default: 0.01]
     #[arg(long, value_name = "NUMBER", value_parser = limits::cpus)]
@@ -143,8 +143,8 @@ pub struct Arguments {
     /// Use only nodes with this label; may be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = limits::pair)]
     node_label: Vec<(String, String)>,
-    /// The released spelling of --node-label. For one machine it labels the machine, as in `fork`
-    #[arg(long, hide = true, value_name = "NAME=VALUE", value_parser = limits::pair)]
+    /// Label for the machine, when running one machine instead of a job; may be repeated
+    #[arg(long, value_name = "NAME=VALUE", value_parser = limits::pair)]
     label: Vec<(String, String)>,
     /// Number of nodes that hold the template's image while the job runs, 1 to 16 [default: 1]
     #[arg(long, value_name = "N", value_parser = |text: &str| limits::whole(text, limits::replicas))]
@@ -239,8 +239,16 @@ fn submitted(job: &JobAnswer) -> String {
 
 /// Builds the job request from the arguments, and prints a warning for each option that has no effect.
 fn request_of(arguments: Arguments) -> Result<JobRequest, CliError> {
+    if !arguments.label.is_empty() {
+        let message = "--label is only for one machine, not for a job".to_owned();
+        return Err(CliError::Usage {
+            message,
+            remedy: "to choose the job's nodes by their labels, use --node-label".to_owned(),
+        });
+    }
+
     let mut labels = BTreeMap::new();
-    for (name, value) in arguments.label.iter().chain(&arguments.node_label) {
+    for (name, value) in &arguments.node_label {
         if labels.insert(name, value).is_some_and(|earlier| earlier != value) {
             stderr_line!("warning: --node-label gives {name:?} two values; the last one is used");
         }
@@ -310,7 +318,7 @@ fn flags(arguments: Arguments, template: Option<String>) -> Spec {
         memory_bytes: arguments.memory,
         cpu_millis: arguments.cpus,
         spread: arguments.pack.then_some(JobSpread::Pack),
-        labels: arguments.label.into_iter().chain(arguments.node_label).collect(),
+        labels: arguments.node_label.into_iter().collect(),
         replicas: arguments.replicas,
         retries: arguments.retries,
         deadline: arguments.deadline,
@@ -352,8 +360,8 @@ mod tests {
 
     #[test]
     fn flags_become_the_request() {
-        let line = "py -n 300 --name sq --key k -e A={index} -e B=b=c -w /srv -u nobody --keep /out --output-limit 2MiB --memory 64MiB \
-            --cpus 0.5 --pack --label zone=a --replicas 2 --retries 0 --deadline 2h --task-deadline 30s --max-parallel 9 \
+        let line = "py -n 300 --name sq --key k -e A={index} -e B=b=c -w /srv -u nobody --keep /out --output-limit 2MiB --memory-limit 64MiB \
+            --cpus 0.5 --pack --node-label zone=a --replicas 2 --retries 0 --deadline 2h --task-deadline 30s --max-parallel 9 \
             --no-placeholders --network --allow pypi.org,192.0.2.1 -- echo {index}";
         let request = parse_request(&line.split_whitespace().collect::<Vec<_>>()).unwrap();
         let map = |pairs: &[(&str, &str)]| pairs.iter().map(|(a, b)| ((*a).to_owned(), (*b).to_owned())).collect();

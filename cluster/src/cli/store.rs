@@ -86,7 +86,6 @@ pub(crate) async fn run(Arguments { command, on }: Arguments, context: &Context)
                 .answer(&answer.raw, || table(["KIND", "NAME", "SIZE", "COPIES", "NODES", "KEPT BY"], &[2, 3], rows()))?;
         }
         Some(Command::Gc { unknown, bucket, now }) => {
-            // Older nodes refuse the parameters.
             let query = CollectQuery {
                 on: query.on,
                 unknown: unknown.then_some(true),

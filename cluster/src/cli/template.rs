@@ -150,7 +150,7 @@ fn list(answer: &TemplatesAnswer) -> String {
             (None, Some(image)) if image.stored_bytes > 0 => "in memory".to_owned(),
             (None, _) => "saved".to_owned(),
         };
-        // The response's `nodes` map is empty if the responding node is not in a cluster or runs an older version.
+        // The response's `nodes` map is empty if the responding node is not in a cluster.
         let nodes = match answer.nodes.get(&template.name).filter(|nodes| !nodes.is_empty()) {
             Some(nodes) => Some(nodes.join(",")),
             None => template.node.clone().or_else(|| is_here.then(|| LOCAL.to_owned())),

@@ -34,7 +34,7 @@ pub(crate) fn trust_each_other(nodes: &[&Node]) {
 
 /// Creates a warm image on a node. Returns its local ID and its digest.
 pub(crate) fn warm(node: &Node, memory: &str) -> (String, String) {
-    let forked = node.json(&["fork", "--guest", "probe", "-n", "1", "--memory", memory]);
+    let forked = node.json(&["fork", "--guest", "probe", "-n", "1", "--ram", memory]);
     let image = forked["image"]["id"].as_str().unwrap().to_owned();
     let digest = node.json(&["image", "digest", &image])["digest"].as_str().unwrap().to_owned();
     (image, digest)
@@ -125,7 +125,7 @@ fn real_holders_record_touched_pages_for_the_next_host_to_prefetch() {
 #[test]
 fn real_image_is_found_by_the_digest_that_the_list_shows() {
     let (node, _) = listening(tempfile::tempdir().unwrap(), &[], "");
-    node.json(&["fork", "--guest", "probe", "--memory", "16MiB"]);
+    node.json(&["fork", "--guest", "probe", "--ram", "16MiB"]);
     let listed = || node.json(&["image", "ls"])["images"][0]["digest"].take();
     eventually("the image is hashed in the background", || listed().is_string());
     node.json(&["fork", listed().as_str().unwrap()]);

@@ -48,7 +48,7 @@ fn interrupted_pull_cleans_up_and_local_path_takes_precedence() {
 #[test]
 fn fork_branch_save_and_kill() {
     let node = Node::start("");
-    let fork = node.cli(&["fork", "--guest", "probe", "-n", "3", "--memory", "64MiB", "--vcpus", "1", "--verify"]);
+    let fork = node.cli(&["fork", "--guest", "probe", "-n", "3", "--ram", "64MiB", "--vcpus", "1", "--verify"]);
     assert_eq!(fork.code, Some(0), "{fork:?}");
     assert!(fork.out.contains("16128 pages") && fork.out.contains("3 of image"), "{fork:?}");
     assert_eq!(fork.err, "", "stderr is empty if it is not a terminal");
@@ -56,7 +56,7 @@ fn fork_branch_save_and_kill() {
     let (machine, end) = (&machines[0], &machines[0][28..]);
     assert!(node.cli(&["ls"]).out.contains(end));
     assert!(node.cli(&["show", end]).out.contains("hello from a fake"));
-    let branch = node.cli(&["branch", "-n", "2", "--limit", "16MiB", "--", end]);
+    let branch = node.cli(&["branch", "-n", "2", "--memory-limit", "16MiB", "--", end]);
     assert!(branch.out.contains("froze the machine: stalled 900 us"), "{branch:?}");
     let images = ids(&node.json(&["image", "ls"])["images"]);
     assert_eq!(node.json(&["show", &images[0]])["origin"], "guest");
@@ -112,13 +112,13 @@ fn usage_errors_exit_with_2() {
         &["fork", "--guest", "probe", "--from", "abcd"],
         &["fork", "--from", "Abc"],
         &["fork", "--from", "../x"],
-        &["fork", "--from", "abcd", "--memory", "64MiB"],
-        &["fork", "--guest", "probe", "--memory", "64M"],
-        &["fork", "--guest", "probe", "--memory", "64"],
-        &["fork", "--guest", "probe", "--memory", "-64MiB"],
+        &["fork", "--from", "abcd", "--ram", "64MiB"],
+        &["fork", "--guest", "probe", "--ram", "64M"],
+        &["fork", "--guest", "probe", "--ram", "64"],
+        &["fork", "--guest", "probe", "--ram", "-64MiB"],
         &["fork", "--guest", "probe", "--vcpus", "0"],
         &["fork", "--guest", "probe", "--vcpus", "33"],
-        &["fork", "--guest", "probe", "--limit", "1GB"],
+        &["fork", "--guest", "probe", "--memory-limit", "1GB"],
         &["branch"],
         &["branch", "abcd", "-n", "0"],
         &["show"],
@@ -169,7 +169,7 @@ fn usage_errors_exit_with_2() {
         assert_eq!(said.code, Some(2), "{arguments:?}: {said:?}");
         assert!(!said.err.is_empty() && said.out.is_empty(), "{arguments:?}: {said:?}");
     }
-    assert!(without_node(&["fork", "--guest", "probe", "--memory", "64M"]).err.contains("did you mean 64MiB?"));
+    assert!(without_node(&["fork", "--guest", "probe", "--ram", "64M"]).err.contains("did you mean 64MiB?"));
 }
 
 #[test]
@@ -216,7 +216,7 @@ fn refusals_exit_with_4_and_partial_success_with_5() {
     let machine = &node.machines()[0];
     assert_eq!(node.cli(&["kill", machine, "00000000"]).code, Some(5));
     assert_eq!(node.cli(&["kill", machine]).code, Some(4));
-    let odd = node.cli(&["fork", "--guest", "probe", "--memory", "3MiB", "--output", "json"]);
+    let odd = node.cli(&["fork", "--guest", "probe", "--ram", "3MiB", "--output", "json"]);
     assert_eq!(
         (odd.code, odd.error_code().as_str()),
         (Some(2), "BAD_MEMORY"),

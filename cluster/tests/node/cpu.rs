@@ -60,7 +60,7 @@ fn without_kvm_machines_run_on_the_software_cpu() {
     }
     let node = Node::start_by(without_kvm(), tempfile::tempdir().unwrap(), &[]);
     assert!(node.log().contains("machines run on the software CPU"));
-    let forked = node.json(&["fork", "--guest", "probe", "-n", "2", "--memory", "16MiB", "--verify"]);
+    let forked = node.json(&["fork", "--guest", "probe", "-n", "2", "--ram", "16MiB", "--verify"]);
     assert_eq!((ids(&forked["children"]).len(), &forked["image"]["cpu"]["kind"]), (2, &"soft".into()), "{forked}");
 }
 
@@ -68,7 +68,7 @@ fn without_kvm_machines_run_on_the_software_cpu() {
 fn kvm_runs_software_cpu_images_or_names_the_required_backend() {
     vm::harness::needs_kvm();
     let node = Node::start_in(tempfile::tempdir().unwrap(), &["--cpu", "soft"]);
-    let forked = node.json(&["fork", "--guest", "probe", "--memory", "16MiB"]);
+    let forked = node.json(&["fork", "--guest", "probe", "--ram", "16MiB"]);
     node.json(&["image", "save", forked["image"]["id"].as_str().unwrap(), "made"]);
     let node = Node::start_in(node.crash(), &["--cpu", "kvm"]);
     if vm::Host::open().unwrap().portable().is_ok() {

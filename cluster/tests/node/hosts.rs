@@ -12,7 +12,7 @@ use crate::support::{CPU, CliOutput, Node, PROGRAM, eventually, ids, is_root};
 
 /// Forks, branches, saves and loads a probe guest, and verifies the memory of a child of the branch.
 fn use_machines(node: &Node) {
-    let forked = node.json(&["fork", "--guest", "probe", "--memory", "16MiB", "--verify"]);
+    let forked = node.json(&["fork", "--guest", "probe", "--ram", "16MiB", "--verify"]);
     let branched = node.json(&["branch", &ids(&forked["children"])[0]]);
     let image = branched["image"]["id"].as_str().unwrap();
     let verified = node.json(&["fork", "--from", image, "--verify"]);

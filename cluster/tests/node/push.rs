@@ -107,7 +107,7 @@ fn real_cluster_pushes_from_the_node_with_the_template_and_publishes_a_pull() {
     let (holder, other, no_login) = (cluster.node(0), cluster.node(1), work.path().join("none"));
     let (one, two) = (registry.url("one"), registry.url("two"));
     for (name, memory) in [("one", "16MiB"), ("two", "32MiB")] {
-        let forked = holder.json(&["fork", "--guest", "probe", "--memory", memory]);
+        let forked = holder.json(&["fork", "--guest", "probe", "--ram", memory]);
         holder.json(&["image", "save", forked["image"]["id"].as_str().unwrap(), name]);
         answer(&run(other, &no_login, &["template", "push", name, &registry.url(name)]));
     }

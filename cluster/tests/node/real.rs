@@ -48,7 +48,7 @@ pub(crate) fn has_only_shells(node: &Node) -> bool {
 #[test]
 fn a_user_forks_branches_saves_loads_and_kills() {
     let mut node = start();
-    let forked = node.json(&["fork", "--guest", "probe", "-n", "20", "--memory", "16MiB", "--verify"]);
+    let forked = node.json(&["fork", "--guest", "probe", "-n", "20", "--ram", "16MiB", "--verify"]);
     let children = forked["children"].as_array().unwrap();
     assert_eq!(children.len(), 20, "{forked}");
     assert!(children.iter().all(|child| child["verified_pages"].as_u64().unwrap() == 1024), "{forked}");
@@ -91,7 +91,7 @@ fn a_user_forks_branches_saves_loads_and_kills() {
 #[test]
 fn oom_killer_prefers_machines_to_their_node() {
     let node = start();
-    node.json(&["fork", "--guest", "probe", "--memory", "16MiB"]);
+    node.json(&["fork", "--guest", "probe", "--ram", "16MiB"]);
     // A prepared worker may exit at any time.
     let score = |pid: i32| std::fs::read_to_string(format!("/proc/{pid}/oom_score_adj")).ok()?.trim().parse::<i32>().ok();
     let own = node.pid().as_raw_pid();
@@ -102,7 +102,7 @@ fn oom_killer_prefers_machines_to_their_node() {
 #[test]
 fn crashed_machine_is_shown_with_its_reason() {
     let node = start();
-    let forked = node.json(&["fork", "--guest", "probe", "-n", "3", "--memory", "16MiB"]);
+    let forked = node.json(&["fork", "--guest", "probe", "-n", "3", "--ram", "16MiB"]);
     let before = family(node.pid().as_raw_pid());
     // Kill everything except the node and the zygote, which includes all workers and shells.
     let zygote: BTreeSet<i32> = before.iter().copied().filter(|pid| *pid != node.pid().as_raw_pid()).take(1).collect();
@@ -125,15 +125,15 @@ fn crashed_machine_is_shown_with_its_reason() {
 #[test]
 fn machine_that_does_not_fit_is_rejected_and_leaves_nothing() {
     let node = start();
-    let refused = node.cli(&["fork", "--guest", "probe", "--memory", "16MiB", "--limit", "4KiB", "--output", "json"]);
+    let refused = node.cli(&["fork", "--guest", "probe", "--ram", "16MiB", "--memory-limit", "4KiB", "--output", "json"]);
     assert_eq!((refused.code, refused.error_code().as_str()), (Some(2), "UNFIT"), "{refused:?}");
     let host_gib = vm::harness::host().memory_bytes() >> 30;
     if host_gib < 31 {
-        let refused = node.cli(&["fork", "--guest", "probe", "--memory", "32GiB", "--output", "json"]);
+        let refused = node.cli(&["fork", "--guest", "probe", "--ram", "32GiB", "--output", "json"]);
         assert_eq!((refused.code, refused.error_code().as_str()), (Some(2), "UNFIT"), "{refused:?}");
     }
     assert_eq!(node.machines().len(), 0);
-    let forked = node.json(&["fork", "--guest", "probe", "--memory", "16MiB", "--limit", "8MiB", "-n", "2"]);
+    let forked = node.json(&["fork", "--guest", "probe", "--ram", "16MiB", "--memory-limit", "8MiB", "-n", "2"]);
     assert_eq!(forked["failures"].as_array().unwrap().len(), 0, "{forked}");
 }
 
@@ -145,7 +145,7 @@ fn restarted_node_cleans_up_after_a_kill_at_any_moment() {
     let rounds = count(4, 20);
     for _ in 0..rounds {
         let node = Node::start_in(directory, &[]);
-        let mut client = node.command(&["fork", "--guest", "probe", "-n", "40", "--memory", "16MiB"]);
+        let mut client = node.command(&["fork", "--guest", "probe", "-n", "40", "--ram", "16MiB"]);
         let mut client = client.stdout(std::process::Stdio::null()).stderr(std::process::Stdio::null()).spawn().unwrap();
         std::thread::sleep(Duration::from_micros(rng.u64(0..250_000)));
         let before = family(node.pid().as_raw_pid());
@@ -156,18 +156,18 @@ fn restarted_node_cleans_up_after_a_kill_at_any_moment() {
     let node = Node::start_in(directory, &[]);
     assert_eq!(node.machines().len(), 0);
     assert_eq!(groups(&node), 0, "cgroups of earlier nodes are left");
-    node.json(&["fork", "--guest", "probe", "-n", "2", "--memory", "16MiB", "--verify"]);
+    node.json(&["fork", "--guest", "probe", "-n", "2", "--ram", "16MiB", "--verify"]);
     held("nodes killed in the middle of forks", rounds);
 }
 
 #[test]
 fn two_nodes_share_a_host() {
     let (one, other) = (start(), start());
-    one.json(&["fork", "--guest", "probe", "-n", "3", "--memory", "16MiB"]);
-    other.json(&["fork", "--guest", "probe", "-n", "4", "--memory", "16MiB"]);
+    one.json(&["fork", "--guest", "probe", "-n", "3", "--ram", "16MiB"]);
+    other.json(&["fork", "--guest", "probe", "-n", "4", "--ram", "16MiB"]);
     remove_groups(&one.crash().path().join("data"));
     assert_eq!(other.machines().len(), 4);
-    other.json(&["fork", "--guest", "probe", "-n", "2", "--memory", "16MiB", "--verify"]);
+    other.json(&["fork", "--guest", "probe", "-n", "2", "--ram", "16MiB", "--verify"]);
 }
 
 #[test]
@@ -183,7 +183,7 @@ fn full_store_rejects_a_save_and_is_unchanged() {
     assert!(small.unwrap().success(), "this test mounts a small file system: it needs root");
     let unmount = Unmount(store.clone());
     let node = Node::start_in(directory, &[]);
-    let forked = node.json(&["fork", "--guest", "probe", "--memory", "64MiB"]);
+    let forked = node.json(&["fork", "--guest", "probe", "--ram", "64MiB"]);
     let refused = node.cli(&["image", "save", forked["image"]["id"].as_str().unwrap(), "warm", "--output", "json"]);
     assert_eq!((refused.code, refused.error_code().as_str()), (Some(4), "STORE_FULL"), "{refused:?}");
     assert!(refused.err.contains("no space"), "{refused:?}");

@@ -13,7 +13,7 @@ use crate::support::{CliOutput, Node, PROGRAM, eventually};
 
 /// Forks a probe guest, and returns the IDs of its image and of the child.
 fn probe(node: &Node, more: &[&str]) -> (String, String) {
-    let forked = node.json(&[&["fork", "--guest", "probe", "--memory", "16MiB"], more].concat());
+    let forked = node.json(&[&["fork", "--guest", "probe", "--ram", "16MiB"], more].concat());
     (text(&forked["image"]["id"]), text(&forked["children"][0]["id"]))
 }
 

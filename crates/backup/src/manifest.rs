@@ -7,7 +7,7 @@
 //! All parts are encoded with postcard, like the Raft log whose types they contain. Listing, verifying and pruning need only the
 //! summary. The records have its digest, so a restore notices a summary that was replaced.
 //!
-//! Format 2 has added the last two. A backup without them is written in format 1, which earlier releases can read.
+//! Format 1 lacks the last two.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -142,8 +142,7 @@ pub(crate) enum Record {
     Job(JobId),
     /// The key and the value of a tenant's record.
     Value(String, Secret),
-    /// The tenant's `submit` users may build images. Its kind is that of quotas, so that earlier releases can list and prune
-    /// the backup.
+    /// The tenant's `submit` users may build images. Its kind is that of quotas.
     SubmitBuilds,
 }
 
@@ -186,10 +185,7 @@ impl Manifest {
     }
 
     pub(crate) fn encode(&self) -> Result<Vec<u8>, BackupError> {
-        let bytes = match self.summary.additions() {
-            None => frame(FIRST_FORMAT, &encode(self)),
-            Some(additions) => frame(WITH_MACHINES, &encode(&(self, additions))),
-        };
+        let bytes = frame(WITH_MACHINES, &encode(&(self, &self.summary.machines, &self.summary.silent_voters)));
         if bytes.len() > LEN_MAX { Err(BackupError::TooLarge(LEN_MAX >> 20)) } else { Ok(bytes) }
     }
 
@@ -317,17 +313,12 @@ impl Manifest {
 }
 
 impl Summary {
+    /// Returns the digest that the sealed records have of the summary. It is the same in both formats.
     fn digest(&self) -> Digest {
-        match self.additions() {
-            None => Digest::of(&encode(self)),
-            Some(additions) => Digest::of(&encode(&(self, additions))),
+        if self.machines.is_empty() && self.silent_voters.is_empty() {
+            return Digest::of(&encode(self));
         }
-    }
-
-    /// Returns the fields that format 1 lacks, unless they are empty.
-    fn additions(&self) -> Option<(&Machines, &[String])> {
-        let is_empty = self.machines.is_empty() && self.silent_voters.is_empty();
-        (!is_empty).then_some((&self.machines, self.silent_voters.as_slice()))
+        Digest::of(&encode(&(self, &self.machines, &self.silent_voters)))
     }
 }
 

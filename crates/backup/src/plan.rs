@@ -8,7 +8,6 @@ use bucket::Subject;
 use control::State;
 use control::catalog::{Catalog, names};
 use control::command::Command;
-use control::state::format::WITH_KEY_REMOVAL;
 use control::state::{Claim, ClaimKey, ImageKey, Job, JobId, OutputGroup, StoredSecret, TenantStep};
 use machines::names::Reservation;
 use membership::{Membership, OperationError};
@@ -100,9 +99,6 @@ impl<'a> Planner<'a> {
             Record::Quota(quota) => {
                 let is_same = state.tenants.quotas.get(&item.tenant).map(|other| *other == quota);
                 propose_unless(is_same, Command::Tenants(TenantStep::SetQuota(item.tenant.clone(), quota)))
-            }
-            Record::SubmitBuilds if state.node_older_than(WITH_KEY_REMOVAL).is_some() => {
-                Plan::Skip("a node runs an earlier release")
             }
             Record::SubmitBuilds => {
                 let is_same = state.tenants.submit_builds.contains(&tenant).then_some(true);

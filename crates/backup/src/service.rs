@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use api::wire::{BackupAnswer, BackupLocation, BackupProblem, BackupRequest, RestoreAnswer, RestoreRequest};
 use api::{Caller, ErrorCode};
-use control::state::format::WITH_CATALOG;
 use membership::background::{run_to_completion, supervise};
-use membership::placing::check_format;
 use membership::seal::Passphrase;
 use membership::{Membership, OperationError};
 use node::NodeError;
@@ -165,8 +163,7 @@ impl Backups {
             ));
         }
         member.wait_for_registration().await;
-        let state = member.read().await?;
-        check_format(&state, WITH_CATALOG, "backups")?;
+        member.read().await?;
         Ok((Arc::clone(member), Arc::clone(self.services.local.store())))
     }
 }

@@ -62,6 +62,6 @@ impl Builds {
     }
 }
 
-pub(crate) fn takes_builds(node: &Node) -> bool {
+fn takes_builds(node: &Node) -> bool {
     node.is_open() && Phase::of(node) == Phase::Open && node.facts.labels.contains_key(labels::BUILDS)
 }

@@ -8,7 +8,6 @@ use api::Caller;
 use api::wire::{BuildSource, BuildStart, ClusterBuildRequest, DockerfileSource, ModelChoice};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use control::state::format::WITH_KEY_REMOVAL;
 use control::state::{ImageKey, Node, NodeFacts};
 use dockerfile::{Config, Context, Dockerfile, Plan};
 use membership::OperationError;
@@ -19,7 +18,6 @@ use types::{CpuProfile, DiskSize, FullName, MemorySize, NodeId, Tenant};
 
 use crate::cache::Layer;
 use crate::machine::Network;
-use crate::placement::takes_builds;
 use crate::stages::Inputs;
 use crate::{BUILD_TIMEOUT, Build, BuildError, Builds, Derivation, Frontend, Options, Recipe, blocking, images};
 
@@ -229,15 +227,8 @@ impl Builds {
         let inherited: Vec<CpuProfile> = templates.filter_map(|name| self.cpu_of_template(name)).collect();
         let has_cpu = |node: &Node| provides_cpu(&node.facts, build.options.cpu_model, &inherited);
 
-        // Nodes of earlier releases cannot parse a request for containers. They get one only if no other can take it.
-        let state = self.local.member().ok()?.consensus.stale();
-        let is_current = |node: &Node| has_cpu(node) && node.reads(WITH_KEY_REMOVAL);
-        let needs_current =
-            build.options.is_for_containers && state.nodes.values().any(|node| takes_builds(node) && is_current(node));
-        let is_able = |node: &Node| if needs_current { is_current(node) } else { has_cpu(node) };
-
         let needs_internet = build.has_context() || build.start.network;
-        self.node_for_base(&format!("{} {}", build.tenant, source.base()), needs_internet, is_able)
+        self.node_for_base(&format!("{} {}", build.tenant, source.base()), needs_internet, has_cpu)
     }
 
     fn cpu_of_template(&self, name: &FullName) -> Option<CpuProfile> {
@@ -327,8 +318,7 @@ impl Build<'_> {
     }
 }
 
-/// Returns whether a node can provide the requested model and the inherited CPUs. Nodes of earlier releases, which cannot
-/// parse a request for x86-64-v3, lack its label.
+/// Returns whether a node can provide the requested model and the inherited CPUs.
 fn provides_cpu(node: &NodeFacts, model: ModelChoice, inherited: &[CpuProfile]) -> bool {
     let has_model = model != ModelChoice::PortableV3 || node.labels.contains_key(X86_64_V3);
     has_model && inherited.iter().all(|cpu| node.check_runs(cpu).is_ok())

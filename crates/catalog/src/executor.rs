@@ -283,7 +283,6 @@ impl Executor {
                 self.unfinished.lock().retain(|job| !jobs.contains(job));
                 return Ok(are_recorded);
             }
-            Action::Send(machine) => self.peers.send_paused(machine, nodes).await?,
             Action::Repair(image) => {
                 self.storage.verify(image.clone()).await?;
                 tracing::info!(file = %image.name, "repaired a copy from another node");
@@ -451,7 +450,6 @@ fn describe(action: &Action) -> (&'static str, Option<File>) {
         Action::Fetch(content) => ("store a copy", Some(content.file())),
         Action::FetchOutputs(groups) => ("store a copy", groups.first().map(|group| File::Outputs(group.job))),
         Action::Save(image) => ("store a copy", Some(File::Image(image.name.clone()))),
-        Action::Send(_) => ("copy a paused machine to another node", None),
         Action::Repair(image) => ("repair a copy", Some(File::Image(image.name.clone()))),
         Action::Record(content) => ("tell the cluster about a copy", Some(content.file())),
         Action::Trim(content) => ("trim a surplus copy", Some(content.file())),

@@ -7,7 +7,7 @@ use control::catalog::{File, NamedImage};
 use control::state::OutputGroup;
 use control::{Command, CommandResponse, State};
 use futures_util::future::BoxFuture;
-use types::{Digest, FullName, MachineId, NodeId};
+use types::{Digest, FullName, NodeId};
 
 /// The result of a call to the log, the storage or another node.
 pub type Reply<'a, T> = BoxFuture<'a, Result<T, Error>>;
@@ -89,8 +89,6 @@ pub trait Storage: Send + Sync + 'static {
 pub trait Peers: Send + Sync + 'static {
     /// Calls [`Executor::confirm_copy`](crate::Executor::confirm_copy) on a node.
     fn confirm_copy(&self, node: NodeId, image: NamedImage) -> Reply<'_, bool>;
-    /// Has the first of these nodes that can do so store this node's copy of a paused machine, and records that.
-    fn send_paused(&self, machine: MachineId, nodes: Vec<NodeId>) -> Reply<'_, ()>;
 }
 
 impl fmt::Display for Deletion {

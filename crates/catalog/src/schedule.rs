@@ -27,7 +27,7 @@ impl Lane {
     fn of(action: &Action) -> Self {
         match action {
             Action::Fetch(Content::Template(_)) | Action::Save(_) | Action::Repair(_) => Self::Templates,
-            Action::Fetch(Content::Paused(..)) | Action::Send(_) => Self::Paused,
+            Action::Fetch(Content::Paused(..)) => Self::Paused,
             Action::Fetch(Content::Volume(_)) => Self::Volumes,
             Action::Fetch(Content::Outputs(_)) | Action::FetchOutputs(_) => Self::Outputs,
             Action::Trim(_) => Self::Trims,

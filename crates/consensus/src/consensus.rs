@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use control::command::{Command, CommandResponse, Entry, Key};
 use control::place::{Load, Loads};
-use control::state::format::{WITH_CATALOG, WITH_KEY_REMOVAL};
+use control::state::format::{NEWEST, UPGRADE_ALL_NODES};
 use control::state::{Life, NodeFacts, Resources};
 use control::{State, Tick, Timing};
 use futures_util::future::BoxFuture;
@@ -289,16 +289,7 @@ impl Consensus {
 
     async fn forget_keys(self, keys: Vec<Key>) {
         let timeout = self.inner.timing.stretch(FORGET_TIMEOUT);
-        let forgetting = async {
-            // The read is linearizable, because an older node, which cannot decode the command, may just have joined.
-            let state = self.read(timeout).await?;
-            if state.node_older_than(WITH_KEY_REMOVAL).is_none() {
-                self.propose(None, Command::ForgetKeys(keys), timeout).await?;
-            }
-            Ok::<(), ConsensusError>(())
-        };
-
-        if let Err(error) = forgetting.await {
+        if let Err(error) = self.propose(None, Command::ForgetKeys(keys), timeout).await {
             tracing::debug!(%error, "cannot remove idempotency keys; they will expire");
         }
     }
@@ -359,12 +350,7 @@ impl Consensus {
     /// # Errors
     /// Fails if the leader does not respond in time.
     pub async fn alive(&self, incarnation: u64, load: Load, timeout: Duration) -> Result<Registration, ConsensusError> {
-        let request = if self.leader_reads(WITH_CATALOG) {
-            Request::AliveWith { incarnation, load }
-        } else {
-            Request::Alive { incarnation }
-        };
-        match self.inner.send_to_leader(&request, timeout).await? {
+        match self.inner.send_to_leader(&Request::AliveWith { incarnation, load }, timeout).await? {
             Response::Heard(standing) => Ok(standing),
             _ => Err(ConsensusError::NoQuorum { timeout }),
         }
@@ -372,26 +358,18 @@ impl Consensus {
 
     /// Returns the loads that the nodes have reported to the leader, or none if the leader does not respond in time.
     pub async fn loads(&self, timeout: Duration) -> Loads {
-        if self.leader_reads(WITH_CATALOG)
-            && let Ok(Response::Loads(loads)) = self.inner.send_to_leader(&Request::Loads, timeout).await
-        {
-            return loads;
+        match self.inner.send_to_leader(&Request::Loads, timeout).await {
+            Ok(Response::Loads(loads)) => loads,
+            _ => Loads::new(),
         }
-        Loads::new()
     }
 
     /// Tells the leader how much capacity this node needs for its running and waiting machines, so that new tasks leave it free.
-    /// The demand expires unless it is repeated. An older leader is not told.
+    /// The demand expires unless it is repeated.
     pub async fn demand(&self, resources: Resources, timeout: Duration) {
-        if self.leader_reads(WITH_KEY_REMOVAL)
-            && let Err(error) = self.inner.send_to_leader(&Request::Demand(resources), timeout).await
-        {
+        if let Err(error) = self.inner.send_to_leader(&Request::Demand(resources), timeout).await {
             tracing::debug!(%error, "cannot tell the leader that machines wait for capacity");
         }
-    }
-
-    fn leader_reads(&self, format: u8) -> bool {
-        self.leader().is_some_and(|leader| self.stale().nodes.get(&leader).is_some_and(|node| node.reads(format)))
     }
 
     /// Returns the leader, as far as this member knows.
@@ -658,14 +636,13 @@ impl Inner {
                 tracing::warn!(node = %peer.node, %command, "rejected a proposal: permission denied");
                 Response::Forbidden
             }
-            // The node retries at each heartbeat, and could not decode a new kind of refusal. So nothing goes into the log.
-            Request::Propose { command: Command::Register { facts, .. }, .. }
-                if !facts.reads(self.machine.state().format()) =>
-            {
+            // The node retries at each heartbeat, and may be unable to decode a refusal. So nothing goes into the log.
+            Request::Propose { command: Command::Register { facts, .. }, .. } if facts.log_format() != NEWEST => {
                 tracing::warn!(
                     node = %facts.name,
-                    remedy = "upgrade farfork on that node, and start it again",
-                    "refused to register a node whose release cannot read the cluster's log"
+                    remedy = UPGRADE_ALL_NODES,
+                    "refused to register a node with log format {}; the cluster has format {NEWEST}",
+                    facts.log_format()
                 );
                 Response::Forbidden
             }

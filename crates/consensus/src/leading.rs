@@ -9,6 +9,7 @@ use std::time::Duration;
 use control::command::{Command, Refusal};
 use control::leader::{Heard, tend};
 use control::place::{Load, Loads};
+use control::state::format::NEWEST;
 use control::state::{Life, Resources, Role, State};
 use control::{CommandResponse, Tick, Timing};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -63,7 +64,8 @@ impl Leading {
         self.may_vote.insert(peer.node, peer.is_voter);
         let is_out = state.removed.get(&peer.node).is_some_and(|last| incarnation <= *last);
         match state.nodes.get(&peer.node) {
-            Some(node) if node.incarnation == incarnation && node.life != Life::Lost => {
+            // A node of another log format has kept running through an upgrade. Its registration is refused, with the remedy.
+            Some(node) if node.incarnation == incarnation && node.life != Life::Lost && node.facts.log_format() == NEWEST => {
                 self.heard.hear(peer.node, now);
                 if let Some(load) = load {
                     self.heard.set_load(peer.node, load);

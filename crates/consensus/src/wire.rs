@@ -43,16 +43,16 @@ pub enum Request {
         /// The node's incarnation, which increases with each restart.
         incarnation: u64,
     },
-    /// Like `Alive`, for a leader that reads log format 6.
+    /// Like `Alive`, with the load.
     AliveWith {
         /// The node's incarnation.
         incarnation: u64,
         /// The node's load.
         load: Load,
     },
-    /// To such a leader: return the loads of all nodes.
+    /// To the leader: return the loads of all nodes.
     Loads,
-    /// To a leader that reads log format 7: new tasks must leave this much for the sender's running and waiting machines.
+    /// To the leader: new tasks must leave this much for the sender's running and waiting machines.
     Demand(Resources),
 }
 

@@ -13,9 +13,8 @@ use membership::peers::{Call, CallError};
 use membership::{ClusterError, Membership, OperationError};
 use node::{Host, NodeError, Service};
 use storage::files::{ConfirmRequest, fetch_image};
-use storage::paused::PausedImages;
 use storage::saved::SavedMachine;
-use types::{Digest, FullName, MachineId, NodeId};
+use types::{Digest, FullName, NodeId};
 
 /// Timeout for another node to read its whole copy.
 const CONFIRM_TIMEOUT: Duration = Duration::from_mins(10);
@@ -26,7 +25,6 @@ struct ThisNode {
     member: Arc<Membership>,
     outputs: Arc<outputs::Store>,
     reader: OutputReader,
-    paused: Arc<PausedImages>,
 }
 
 /// The executor's view of its node.
@@ -42,7 +40,6 @@ pub(crate) fn executor(
     host: &Arc<Host>,
     member: &Arc<Membership>,
     outputs: &Arc<outputs::Store>,
-    paused: Arc<PausedImages>,
     wrap: impl FnOnce(Interfaces) -> Interfaces,
 ) -> Arc<Executor> {
     let node = Arc::new(ThisNode {
@@ -50,7 +47,6 @@ pub(crate) fn executor(
         member: Arc::clone(member),
         outputs: Arc::clone(outputs),
         reader: OutputReader::new(Arc::clone(outputs), Arc::clone(member)),
-        paused,
     });
     let Interfaces { log, storage, peers } = wrap(Interfaces { log: node.clone(), storage: node.clone(), peers: node });
     let executor = Executor::new(member.authority_digest(), member.node(), member.timing, log, storage, peers);
@@ -219,9 +215,5 @@ impl Peers for ThisNode {
                 confirmed => Ok(confirmed.unwrap_or(false)),
             }
         })
-    }
-
-    fn send_paused(&self, machine: MachineId, nodes: Vec<NodeId>) -> Reply<'_, ()> {
-        Box::pin(async move { self.paused.replicate(machine, nodes).await.map_err(failed) })
     }
 }

@@ -101,7 +101,7 @@ impl Services {
         host.service().images().set_holders(move |tenant, image| holders.copy_addresses(tenant, image));
         let stamp = Executor::outputs_stamp(member.authority_digest(), member.node());
         let outputs = Arc::new(Store::open(data.path(), stamp)?);
-        let executor = self.files.set_executor(executor::executor(host, member, &outputs, Arc::clone(&self.paused), wrap));
+        let executor = self.files.set_executor(executor::executor(host, member, &outputs, wrap));
         let adopter = Arc::clone(executor);
         tokio::spawn(async move {
             if let Err(error) = adopter.adopt_listed(&state_at_start).await {

@@ -50,14 +50,6 @@ impl Error {
         self.code == Some(code)
     }
 
-    /// Returns whether a node of an earlier release lacks a route or a field, or keeps the cluster from using a feature. The last
-    /// two have no codes of their own.
-    pub(crate) fn is_of_earlier_node(&self) -> bool {
-        self.is(ErrorCode::UnknownRoute)
-            || self.is(ErrorCode::BadJson) && self.message.contains("unknown field")
-            || self.is(ErrorCode::Refused) && self.message.contains("upgrade that node")
-    }
-
     /// Returns whether a machine no longer exists.
     pub(crate) fn is_gone(&self) -> bool {
         self.is(ErrorCode::Ended) || self.is(ErrorCode::UnknownMachine)

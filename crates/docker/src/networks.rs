@@ -76,7 +76,7 @@ pub(crate) fn is_predefined(name: &str) -> bool {
 
 /// Returns whether an error means that the cluster has no private networks.
 pub(crate) fn is_unavailable(error: &Error) -> bool {
-    error.is(ErrorCode::NoGuestNetwork) || error.is(ErrorCode::NoNetworkCard) || error.is_of_earlier_node()
+    error.is(ErrorCode::NoGuestNetwork) || error.is(ErrorCode::NoNetworkCard)
 }
 
 fn predefined() -> impl Iterator<Item = Network> {

@@ -21,7 +21,7 @@ pub const TARGETS: [Target; 3] = [("job_payload", payload), ("job_outputs", outp
 pub fn payload(bytes: &[u8]) {
     let Ok(payload) = Payload::decode(bytes) else { return };
     assert_eq!(Payload::decode(&payload.encode()).as_ref(), Ok(&payload));
-    let _ = (payload.check(), payload.needs_format_2());
+    let _ = payload.check();
     let last = u32::try_from(payload.inputs.count()).expect("the task count was checked") - 1;
     for task in [0, last] {
         let context = TaskContext { job: "", task, attempt: 0 };

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use control::State;
 use control::state::Life;
-use membership::labels::{CPU_LIMITS, FORMAT_2, FORMAT_3, FORMAT_4, NAT, NETWORK, label, may_require_cpu_limits};
+use membership::labels::{CPU_LIMITS, NAT, NETWORK, label, may_require_cpu_limits};
 use node::NodeError;
 use node::engine::{EngineError, ErrorKind};
 
@@ -34,15 +34,6 @@ fn required(
     asked: &BTreeMap<String, String>,
 ) -> Result<BTreeMap<String, String>, EngineError> {
     let mut labels = asked.clone();
-    if payload.needs_format_2() {
-        labels.extend([label(FORMAT_2)]);
-    }
-    if !payload.task_numbers.is_empty() {
-        labels.extend([label(FORMAT_3)]);
-    }
-    if !payload.rate_limits.is_empty() {
-        labels.extend([label(FORMAT_4)]);
-    }
     let suits = |node: &BTreeMap<String, String>| asked.iter().all(|(name, value)| node.get(name) == Some(value));
     let nodes: Vec<_> = nodes.iter().copied().filter(|node| suits(node)).collect();
     let is_offered = |feature: &str| nodes.iter().any(|node| node.contains_key(feature));
@@ -62,7 +53,7 @@ fn required(
         return Err(EngineError {
             kind: ErrorKind::NoGuestNetwork,
             message: format!("{which} can give tasks {what}"),
-            remedy: "start a node of this version with --guest-router".to_owned(),
+            remedy: "start a node with --guest-router".to_owned(),
         });
     }
     labels.extend([label(feature)]);
@@ -78,22 +69,21 @@ mod tests {
     #[test]
     fn jobs_require_only_the_features_that_they_use() {
         let node = |names: &[&str]| names.iter().copied().map(label).collect::<BTreeMap<_, _>>();
-        let (old, routed, nat) = (node(&[]), node(&[FORMAT_2, NETWORK]), node(&[FORMAT_2, NETWORK, NAT]));
+        let (offline, routed, nat) = (node(&[]), node(&[NETWORK]), node(&[NETWORK, NAT]));
         let job = |options| Payload { options, ..payload(Work::Exec(vec!["true".to_owned()]), Inputs::Count(1)) };
         let network = job(Options { network: true, ..Options::default() });
         let filtered = job(Options { network: true, egress: Some(Rules::default()), ..Options::default() });
         let any = BTreeMap::new();
-        assert!(required(&[&old, &nat], &job(Options::default()), &any).unwrap().is_empty());
-        assert_eq!(required(&[&old, &routed], &network, &any).unwrap(), routed);
-        assert_eq!(required(&[&routed, &nat], &network, &any).unwrap(), node(&[FORMAT_2, NAT]));
-        assert_eq!(required(&[&old], &network, &any).unwrap_err().message, "no node can give tasks a network");
+        assert!(required(&[&offline, &nat], &job(Options::default()), &any).unwrap().is_empty());
+        assert_eq!(required(&[&offline, &routed], &network, &any).unwrap(), routed);
+        assert_eq!(required(&[&routed, &nat], &network, &any).unwrap(), node(&[NAT]));
+        assert_eq!(required(&[&offline], &network, &any).unwrap_err().message, "no node can give tasks a network");
         assert!(required(&[&routed], &filtered, &any).is_err());
         assert!(required(&[&nat], &filtered, &node(&["gpu"])).is_err());
         let mut limited = job(Options::default());
         limited.rate_limits.cpu_millis = Some(500);
         let (able, unable) = (node(&[CPU_LIMITS]), BTreeMap::from([(CPU_LIMITS.to_owned(), "no".to_owned())]));
-        assert_eq!(required(&[&unable, &able], &limited, &any).unwrap(), node(&[FORMAT_4, CPU_LIMITS]));
-        assert_eq!(required(&[&unable], &limited, &any).unwrap(), node(&[FORMAT_4]), "the node says what it lacks");
-        assert_eq!(required(&[&nat, &able], &limited, &any).unwrap(), node(&[FORMAT_4]), "an older node may have cgroups");
+        assert_eq!(required(&[&unable, &able], &limited, &any).unwrap(), node(&[CPU_LIMITS]));
+        assert_eq!(required(&[&unable], &limited, &any).unwrap(), node(&[]), "the node says what it lacks");
     }
 }

@@ -106,7 +106,7 @@ impl JobRunner {
     #[must_use]
     pub fn has_unrecorded_outputs(&self, state: &State) -> bool {
         self.tasks.observed().keys().any(|(job, task)| stopped::of(state, *job, *task).is_some())
-            || stopped::recorder::is_supported(state) && !self.store.unchecked_jobs().is_empty()
+            || !self.store.unchecked_jobs().is_empty()
     }
 }
 

@@ -1,8 +1,8 @@
 //! The payload of a job: its command or code, inputs and files, as stored in the Raft log or on nodes' disks.
 //!
 //! Format 1 is the number 1 and the [`Payload`] without its options. Format 2 is the number 2, the same bytes, and the
-//! [`Options`]. Format 3 adds the task numbers, format 4 the rate limits, and format 5 the volumes. A payload is written in the
-//! oldest format that can hold it.
+//! [`Options`]. Format 3 adds the task numbers, format 4 the rate limits, and format 5 the volumes. New payloads have the
+//! newest format.
 
 mod error;
 
@@ -170,19 +170,9 @@ impl Payload {
     pub fn encode(&self) -> Vec<u8> {
         let RateLimits { cpu_millis, disk_bytes_per_second: disk, network_bytes_per_second: network } = self.rate_limits;
         let volumes: Vec<_> = self.volumes.iter().map(|of| (&of.name, &of.path, Mode::from(of.mode))).collect();
-        // Each format adds one part, and is needed if that part is not the default.
-        let parts = [
-            (true, postcard::to_vec(self)),
-            (self.options != Options::default(), postcard::to_vec(&self.options)),
-            (!self.task_numbers.is_empty(), postcard::to_vec(&self.task_numbers)),
-            (!self.rate_limits.is_empty(), postcard::to_vec(&[cpu_millis, disk, network])),
-            (!volumes.is_empty(), postcard::to_vec(&volumes)),
-        ];
-        let format =
-            (FORMAT_1..=FORMAT_5).zip(&parts).filter(|(_, part)| part.0).map(|(format, _)| format).max().unwrap_or(FORMAT_1);
-        let mut bytes = vec![format];
-        parts.into_iter().take(format.into()).for_each(|(_, part)| bytes.extend(part.expect("serialization cannot fail")));
-        bytes
+
+        let parts = (FORMAT_5, self, &self.options, &self.task_numbers, [cpu_millis, disk, network], volumes);
+        postcard::to_vec(&parts).expect("serialization cannot fail")
     }
 
     /// Decodes a payload, which may come from another node.
@@ -242,20 +232,6 @@ impl Payload {
         }
         self.usage().check_fields(inputs).map_err(PayloadError::Field)?;
         self.check_longest()
-    }
-
-    /// Whether nodes that know only format 1 would fail to run this payload, or run it differently.
-    #[must_use]
-    pub fn needs_format_2(&self) -> bool {
-        let usage = self.usage();
-        let names: &[&str] = match self.work {
-            Work::Exec(_) => &[INPUT_VARIABLE],
-            Work::Eval(_) => &[INPUT_GLOBAL, INDEX_GLOBAL],
-        };
-        // If no placeholder uses the inputs, assume that a script in the guest reads them from a variable or file.
-        let reads_data = self.texts().any(|text| names.iter().any(|name| text.contains(*name)))
-            || (matches!(self.inputs, Inputs::List(_)) && !usage.has_input());
-        self.options != Options::default() || usage.escape || !usage.fields.is_empty() || reads_data
     }
 
     /// Returns the [`Terms`] of the machines that run the job's tasks, which carry the job's egress rules, rate limits and volumes.
@@ -433,7 +409,7 @@ impl Payload {
                 Piece::Escaped(name) => Cow::Owned(format!("{{{name}}}")),
                 Piece::Index => Cow::Owned(self.number(context.task)),
                 Piece::Input => Cow::Borrowed(self.inputs.of(context.task).unwrap_or("{input}")),
-                // New jobs with a missing field are refused at submission. An older node may have accepted such a job, though;
+                // New jobs with a missing field are refused at submission. An earlier version may have accepted such a job, though;
                 // then the placeholder stays as literal text.
                 Piece::Field(name) if !fields.has(name) => Cow::Owned(format!("{{input.{name}}}")),
                 Piece::Field(name) => {

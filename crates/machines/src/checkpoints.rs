@@ -149,7 +149,7 @@ impl Checkpoints {
         }
         let id = self.local.service().machines().id_of(given, caller.tenant())?;
         let this = Arc::clone(self);
-        self.histories.state_with_histories().await?;
+        self.histories.read_state().await?;
         run_to_completion(async move {
             let guard = this.histories.locator().lock_here(id).await?;
             let machine = this.local.machine(id)?;
@@ -291,8 +291,7 @@ impl Checkpoints {
             // Siblings share the state, so they take turns.
             let _guard = self.local.lock_machine(MachineId::from_uuid(state)).await;
             let (tenant, name) = (machine.tenant.clone(), names::checkpoint(&machine.tenant, state));
-            let known =
-                self.histories.state_with_histories().await?.histories.checkpoints.get(&state).map(|known| known.machine);
+            let known = self.histories.read_state().await?.histories.checkpoints.get(&state).map(|known| known.machine);
             if known.flatten().is_some() {
                 return Ok(());
             }

@@ -62,7 +62,7 @@ impl EffectClaims {
         let machine = self.local.machine(self.local.service().machines().id_of(given, caller.tenant())?)?;
         let (id, request) = (machine.forked.id, Uuid::now_v7());
         let key = ClaimKey { tenant: machine.tenant, root: machine.history.root, key };
-        let mut state = self.histories.state_with_histories().await?;
+        let mut state = self.histories.read_state().await?;
         let step = match (state.histories.claims.get(&key), result) {
             (None, None) => match state.histories.claim_limit_reached(&key) {
                 Some(limit) => return Err(ClusterError::from(Refusal::TooManyClaims(limit)).into()),

@@ -9,10 +9,8 @@ use consensus::ConsensusError;
 use control::State;
 use control::command::Command;
 use control::state::HistoryStep;
-use control::state::format::WITH_HISTORIES;
 use membership::capacity::RoomRequest;
 use membership::peers::Message;
-use membership::placing::{check_format, name_of};
 use membership::{ClusterError, LocalNode, OperationError};
 use node::settings::Record;
 use serde::{Deserialize, Serialize};
@@ -22,7 +20,6 @@ use uuid::Uuid;
 use crate::POLL_INTERVAL;
 use crate::locator::Locator;
 
-const FEATURE: &str = "the history of machines";
 /// Number of attempts to commit a step that a client waits for.
 const COMMIT_ATTEMPTS: u32 = 3;
 
@@ -113,10 +110,9 @@ impl Histories {
         &self.locator
     }
 
-    /// Returns the cluster's state, if all nodes can read steps of histories.
-    pub(crate) async fn state_with_histories(&self) -> Result<Arc<State>, ClusterError> {
-        let state = self.local.member()?.read().await?;
-        check_format(&state, WITH_HISTORIES, FEATURE).map(|()| state)
+    /// Performs a linearizable read of the cluster's state.
+    pub(crate) async fn read_state(&self) -> Result<Arc<State>, ClusterError> {
+        self.local.member()?.read().await
     }
 
     /// Commits a step. Retries a few times if there is no response, after which the step may still have been committed.
@@ -161,13 +157,7 @@ impl Histories {
         node: NodeId,
         request: &HistoryRequest,
     ) -> Result<Option<Record>, OperationError> {
-        let member = self.local.member()?;
-        match member.call_while_up(node, request).await {
-            Err(error) if error.is_unknown_route() => {
-                Err(ClusterError::OlderNode(name_of(&member.consensus.stale(), node), FEATURE).into())
-            }
-            response => Ok(response?),
-        }
+        Ok(self.local.member()?.call_while_up(node, request).await?)
     }
 
     /// Finds a caller's running or ended machine on any node. Returns its record, with its history, and the node.

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use api::rules::is_machine_name;
 use api::wire::{Egress, Failure, KillAnswer, KillRequest, Listed, Machine, MachineAnswer, MachinesAnswer, MachinesQuery};
 use api::{Caller, ErrorCode};
-use control::state::format::WITH_CATALOG;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use membership::background::run_to_completion;
@@ -586,10 +585,7 @@ async fn list_on_other(
     caller: &Caller,
     query: &MachinesQuery,
 ) -> Result<MachinesAnswer, CallError> {
-    // Released versions refuse parameters that they do not know.
-    let is_current = member.consensus.stale().nodes.get(&node).is_some_and(|of| of.reads(WITH_CATALOG));
-    let asked = if is_current { query.clone() } else { MachinesQuery { state: query.state, ..MachinesQuery::default() } };
-    member.call(node, &peers::machines(&asked).by(caller), LIST_TIMEOUT).await
+    member.call(node, &peers::machines(query).by(caller), LIST_TIMEOUT).await
 }
 
 /// Adds a machine to a list. Both nodes of a move may report it, and a report that it has ended never hides a live one.

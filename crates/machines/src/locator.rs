@@ -354,8 +354,7 @@ impl Locator {
         let member = self.local.member()?;
         let is_lookup = matches!(request, MachineRequest::Describe(_) | MachineRequest::List(_));
         match member.call(node, &Call::of(&request), timeout).await {
-            // A node that is too old for this route counts as having no machines.
-            Err(error) if is_lookup && (error.is_unknown_route() || member.has_stopped_empty(node)) => Ok(Vec::new()),
+            Err(_) if is_lookup && member.has_stopped_empty(node) => Ok(Vec::new()),
             response => Ok(response?),
         }
     }

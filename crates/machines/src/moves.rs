@@ -19,7 +19,6 @@ use control::State;
 use control::catalog::Catalog;
 use control::place::{Availability, Headroom};
 use control::state::HandoverStage::{Cancelled, Settled, Started, Taken};
-use control::state::format::WITH_KEY_REMOVAL;
 use control::state::{HandoverStage, HistoryStep, ImageKey, Resources};
 use futures_util::StreamExt;
 use membership::background::run_to_completion;
@@ -127,7 +126,7 @@ impl Moves {
     /// Like [`Self::move_machine`], also for a group.
     pub(crate) async fn move_unit(self: &Arc<Self>, unit: Unit, to: Option<&str>) -> Result<Departure, OperationError> {
         let this = Arc::clone(self);
-        let state = self.histories.state_with_histories().await?;
+        let state = self.histories.read_state().await?;
         let to = to.map(|to| node_names::find(&state, to)).transpose()?;
         run_to_completion(async move {
             match to {
@@ -150,7 +149,7 @@ impl Moves {
         copy_deadline: Option<Instant>,
     ) -> Result<Departure, OperationError> {
         let networks = &self.forks.networks;
-        let state = self.histories.state_with_histories().await?;
+        let state = self.histories.read_state().await?;
         networks.check_is_alone(unit)?;
         let (_, timeout) = self.urgency(copy_deadline)?;
         let member = self.local.member()?;
@@ -189,7 +188,7 @@ impl Moves {
         let availability = |node: NodeId| headrooms[&node].availability(needs(node));
         let is_full = |node: &NodeId| match availability(*node) {
             Availability::Now => false,
-            Availability::AfterTasks(_) => !(may_wait && state.nodes[node].reads(WITH_KEY_REMOVAL)),
+            Availability::AfterTasks(_) => !may_wait,
             Availability::Never => true,
         };
 
@@ -264,7 +263,7 @@ impl Moves {
     /// Has another node keep room for a unit, under the ID of its first machine, if tasks compete for that room.
     async fn reserve_on(&self, unit: &Unit, to: NodeId, copy_deadline: Option<Instant>) -> Result<(), OperationError> {
         let state = self.local.member()?.consensus.stale();
-        let can_reserve = state.nodes.get(&to).is_some_and(|node| node.is_open() && node.reads(WITH_KEY_REMOVAL));
+        let can_reserve = state.nodes.get(&to).is_some_and(|node| node.is_open());
         if to == self.local.id() || !can_reserve || !state.has_running_jobs() {
             return Ok(());
         }
@@ -297,7 +296,6 @@ impl Moves {
         let writers: Vec<(MachineId, Arc<Terms>)> = writers.map(|machine| (machine.forked.id, machine.terms)).collect();
         let deadline = copy_deadline.unwrap_or_else(|| Instant::now() + TRANSFER_TIMEOUT);
         for (id, terms) in writers {
-            self.volumes.local_volumes()?.check_handover()?;
             check_open(&*self.local.member()?.read().await?, to)?;
             let request = HistoryRequest::CopyVolumes(Box::new(Arc::unwrap_or_clone(terms)));
             let copied = tokio::time::timeout_at(deadline, self.histories.send_history_request(to, &request)).await;
@@ -322,7 +320,7 @@ impl Moves {
 
     async fn move_from_here(self: &Arc<Self>, unit: &Unit, to: NodeId) -> Result<Departure, OperationError> {
         let held = self.forks.networks.hold(unit).await?;
-        let state = self.histories.state_with_histories().await?;
+        let state = self.histories.read_state().await?;
         let mut records = Vec::new();
         for guard in &held.guards {
             let machine = self.local.machine(guard.id())?;

@@ -16,12 +16,11 @@ use api::rules::{NAME_LABEL, is_machine_name, machine_name};
 use api::{Caller, ErrorCode, ShortId};
 use control::State;
 use control::catalog::Kind;
-use control::state::format::WITH_CATALOG;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use membership::directory::DirectoryRequest;
 use membership::peers::{Call, Message};
-use membership::placing::{check_format, name_of};
+use membership::placing::name_of;
 use membership::{ClusterError, LocalNode, OperationError};
 use node::NodeError;
 use node::clock::unix_ms;
@@ -135,8 +134,6 @@ impl Names {
         saved: Option<MachineId>,
     ) -> Result<Reservation<'_>, OperationError> {
         let name = checked(tenant, text)?;
-        let state = self.local.stale_state();
-        check_format(&state, WITH_CATALOG, "names of machines")?;
         let began = Instant::now();
         loop {
             if let Some(reservation) = self.try_reserve(&name, saved).await? {
@@ -228,11 +225,7 @@ impl Names {
                 deadline = deadline.min(Instant::now() + member.timing.stretch(AMBIGUITY_TIMEOUT));
             }
             let Ok(Some((node, response))) = timeout_at(deadline, responses.next()).await else { break };
-            let there = match response {
-                Ok(there) => there,
-                Err(error) if error.is_unknown_route() => NameUses::default(),
-                Err(_) => continue,
-            };
+            let Ok(there) = response else { continue };
             silent.retain(|other| *other != node);
             uses.live.extend(there.live);
             uses.ended = uses.ended.max(there.ended);

@@ -25,7 +25,7 @@ use control::state::{ImageKey, Life, PauseStep, Paused, Resources};
 use membership::background::run_to_completion;
 use membership::capacity::ROOM_TIMEOUT;
 use membership::peers::{MachineRequest, TRANSFER_TIMEOUT};
-use membership::placing::{RoomSearch, check_format, needs_on};
+use membership::placing::{RoomSearch, needs_on};
 use membership::{ClusterError, LocalNode, OperationError, ServiceError, node_names};
 use node::lifecycle::Step;
 use node::registry::Machine;
@@ -341,7 +341,7 @@ impl Pauses {
         paused_with: Option<Uuid>,
     ) -> Result<Vec<(Record, Vec<NodeId>)>, OperationError> {
         let state = self.local.member()?.read().await?;
-        self.check_pausable(&state, guards).await?;
+        self.check_pausable(guards).await?;
         let mut transitions = Vec::new();
         for guard in guards {
             transitions.push(self.local.service().begin(guard, Step::Pause)?);
@@ -373,17 +373,13 @@ impl Pauses {
         self.leave_paused(guards, stopped).await
     }
 
-    async fn check_pausable(&self, state: &State, guards: &[MachineGuard]) -> Result<(), OperationError> {
-        check_format(state, control::state::format::WITH_PAUSED, "paused machines")?;
+    async fn check_pausable(&self, guards: &[MachineGuard]) -> Result<(), OperationError> {
         let mut tenant = types::Tenant::default();
         for guard in guards {
             let machine = self.local.service().machines().known(guard.id()).ok_or(ClusterError::Paused(guard.id()))?;
             if let Err(error) = check_own(&machine, "pause") {
                 // Clients know this refusal by another code than that of a move or a rollback.
                 return Err(OperationError::new(ErrorCode::BadRequest, error.to_string(), error.remedy()));
-            }
-            if machine.writes_to_volume() {
-                self.volumes.local_volumes()?.check_handover()?;
             }
             tenant = machine.tenant;
         }
@@ -611,7 +607,7 @@ impl Pauses {
     }
 
     /// Lets the nodes delete their copies of a machine that is no longer paused. A node that has missed the message after its
-    /// copy, or one of an older release that has just started, would otherwise keep it for several minutes.
+    /// copy would otherwise keep it for several minutes.
     fn release_copies(&self, id: MachineId, paused: &Paused) {
         paused
             .copies

@@ -23,12 +23,11 @@ use control::State;
 use control::catalog::names;
 use control::place::Loads;
 use control::state::HandoverStage::{Cancelled, Settled};
-use control::state::format::WITH_CATALOG;
 use control::state::{Handover, HistoryStep, ImageKey, Resources};
 use membership::background::run_to_completion;
 use membership::capacity::{Priority, ROOM_TIMEOUT, RoomRequest};
 use membership::peers::{MachineRequest, TRANSFER_TIMEOUT};
-use membership::placing::{check_format, name_of};
+use membership::placing::name_of;
 use membership::{ClusterError, LocalNode, Membership, OperationError, labels};
 use node::lifecycle::Step;
 use node::registry::Machine;
@@ -432,7 +431,6 @@ impl Rollbacks {
         // Without a place, the fork on this node reports the cause.
         let home = Box::pin(self.forks.networks.home(&restore.record.tenant, &restore.record.terms.networks, &[id])).await?;
         let node = home.or_else(|| restore.place(&state)).unwrap_or(member.node());
-        check_upgraded(&state)?;
         let target = restore.target.view.id;
         if node == member.node() {
             let this = Arc::clone(self);
@@ -502,7 +500,6 @@ impl Rollbacks {
         let id = guard.id();
         let member = self.local.member()?;
         let before = member.read().await?;
-        check_upgraded(&before)?;
         let not_gone = |node: NodeId| HistoryError::NotGone { id, node: name_of(&before, node) };
         if self.local.machine(id).is_ok() || SavedMachine::find(self.local.store(), id).is_some() {
             return Err(not_gone(member.node()).into());
@@ -586,11 +583,6 @@ fn find_by_checkpoints(state: &State, caller: &Caller, given: &str) -> Result<Op
         return Err(NodeError::Ambiguous { given: given.to_owned(), candidates });
     }
     Ok(ids.pop_first())
-}
-
-/// Older nodes neither report a machine under its lock, nor hold back its resume.
-fn check_upgraded(state: &State) -> Result<(), ClusterError> {
-    check_format(state, WITH_CATALOG, "rollbacks of lost machines")
 }
 
 fn moves_of(state: &State, id: MachineId) -> Vec<Handover> {

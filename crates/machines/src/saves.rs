@@ -17,8 +17,8 @@ use control::State;
 use control::apply::REMEMBERED;
 use control::catalog::names;
 use control::command::Command;
-use control::state::{HandoverStage, HistoryStep, Life, PauseStep, format};
-use membership::placing::{check_format, name_of};
+use control::state::{HandoverStage, HistoryStep, Life, PauseStep};
+use membership::placing::name_of;
 use membership::{LocalNode, Membership, OperationError};
 use node::lifecycle::Step;
 use node::settings::Record;
@@ -168,7 +168,6 @@ impl Saves {
         let id = guard.id();
         let member = self.local.member()?;
         let state = member.read().await?;
-        check_format(&state, format::WITH_PAUSED, "paused machines")?;
         let Some(key) = unused_key(&state, saved.key) else { return self.remove_note(id).await };
 
         // The log refuses the writes of a paused machine, so they come first.

@@ -52,8 +52,6 @@ pub enum ClusterError {
     Paused(MachineId),
     #[error("no node that is up has a copy of paused machine {0}")]
     NoCopy(MachineId),
-    #[error("node {0} runs a version of farfork that does not support {1}")]
-    OlderNode(String, &'static str),
     #[error("the latest data of volume {name} is on node {node}, which does not supply it: {detail}")]
     VolumeUnavailable { name: FullName, node: String, detail: String },
     #[error("volume {name} is in use: machine {machine} on node {node} writes to it")]
@@ -93,7 +91,7 @@ impl ClusterError {
             Self::MachineLost { .. } => ErrorCode::UnknownMachine,
             Self::Paused(_) => ErrorCode::NotReady,
             Self::NoCopy(_) => ErrorCode::NoPlace,
-            Self::LastVote(_) | Self::OlderNode(..) => ErrorCode::Refused,
+            Self::LastVote(_) => ErrorCode::Refused,
             Self::NameTaken(_) | Self::NameTakenByLostTemplate(_) => ErrorCode::NameTaken,
             Self::LocalImage { .. } => ErrorCode::UnknownImage,
         }
@@ -128,7 +126,6 @@ impl ClusterError {
             }
             Self::Paused(_) => "resume the machine with `farfork resume`",
             Self::NoCopy(_) => "start one of the nodes that have a copy (farfork ls --paused)",
-            Self::OlderNode(..) => "upgrade that node, or remove it",
             Self::VolumeUnavailable { .. } => {
                 "start that node; if it is permanently gone, revoke it, and the volume returns to its last copy on another node"
             }

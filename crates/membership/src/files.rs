@@ -86,6 +86,8 @@ pub enum MemberFilesError {
     Unfinished { directory: PathBuf },
     #[error("the cluster cannot be recovered from {}: {why}", directory.display())]
     Unrecoverable { directory: PathBuf, why: String },
+    #[error("{0}")]
+    OtherLogFormat(String),
     #[error("cannot start the threads and the socket of Raft: {0}")]
     Runtime(String),
     #[error("cannot create or use the node's certificate: {0}")]
@@ -107,6 +109,7 @@ impl MemberFilesError {
             Self::Unrecoverable { .. } => {
                 "use the data directory of another voter, or create a new cluster and run `farfork restore`"
             }
+            Self::OtherLogFormat(_) => control::state::format::UPGRADE_ALL_NODES,
             Self::Runtime(_) => "raise the limits on threads and open files (ulimit -u, ulimit -n)",
             Self::Alone { .. } => "join a cluster: farfork cluster join",
             Self::Whole { .. } => "start the node: farfork node",

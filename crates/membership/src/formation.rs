@@ -18,7 +18,6 @@ use std::time::Duration;
 use api::NodeAddress;
 use bytes::Bytes;
 use control::command::{Command, Refusal};
-use control::state::format::WITH_CATALOG;
 use control::state::{PoolStep, Role, Worker};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -34,7 +33,6 @@ use types::Name;
 use uuid::Uuid;
 
 use crate::join::{self, Admitted, JoinError, Reply, RequestKind};
-use crate::placing::check_format;
 use crate::seal::{Passphrase, SealError};
 use crate::{ClusterError, Membership, discovery};
 
@@ -181,12 +179,13 @@ impl Candidate {
         };
 
         let clock = send(join::encode_request(&RequestKind::Clock)).await?;
+        join::check_voter_format(address, &clock)?;
         if let Reply::Clock { unix_ms } = join::decode_reply(&clock)? {
             join::check_skew(address, unix_ms)?;
         }
 
         let application = self.application();
-        let reply = send(join::encode_request_after(&clock, &RequestKind::Form(application.clone()))).await?;
+        let reply = send(join::encode_request(&RequestKind::Form(application.clone()))).await?;
         application.open_reply(&self.key, join::decode_reply(&reply)?)
     }
 }
@@ -201,7 +200,7 @@ impl RequestHandler for Candidate {
             }
             _ => Ok(Reply::Elsewhere { message: "this voter has no cluster yet".to_owned() }),
         });
-        Box::pin(std::future::ready(encode(&reply.unwrap_or_else(|refusal| refusal)).into()))
+        Box::pin(std::future::ready(join::encode(&reply.unwrap_or_else(|refusal| refusal))))
     }
 }
 
@@ -233,7 +232,6 @@ impl Membership {
         let Application { name, role, .. } = application;
         let admitting = async {
             let state = self.read().await?;
-            check_format(&state, WITH_CATALOG, "join secrets")?;
             // The node keeps asking, which must not fill the log.
             if state.nodes.values().any(|node| node.facts.name == *name) {
                 return Err(Refusal::NameTaken(name.clone()).into());

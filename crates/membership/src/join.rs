@@ -1,8 +1,7 @@
 //! The join protocol, both client and voter side. A new node presents a token and receives a certificate, and a member renews
 //! its certificate. A node that has lost its Raft log rejoins under a new ID, with a signature by its old key.
 //!
-//! From log format 7 on, a voter appends the number of its newest format to each reply, where older nodes ignore it. A node that
-//! finds it in the reply to `Clock` appends its own to the next request. Older voters would refuse such a request.
+//! Each request and each reply ends with the log format of its sender, and both sides refuse another format than their own.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,7 +12,7 @@ use control::State;
 use control::apply::check_replace;
 use control::command::{Command, CommandResponse, Refusal};
 use control::state::Role;
-use control::state::format::{NEWEST, WITH_CATALOG};
+use control::state::format::{NEWEST, UPGRADE_ALL_NODES};
 use futures_util::future::BoxFuture;
 use identity::certificate::Fingerprint;
 use identity::{Certificate, Identity, clock};
@@ -33,6 +32,8 @@ use crate::{Membership, REQUEST_TIMEOUT};
 const VERSION: u32 = 1;
 /// Timeout for each request to a voter.
 const VOTER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for a voter to tell its log format while this node starts.
+const FORMAT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum clock skew between a node and a voter. Certificates are backdated by an hour, and two nodes may be off in opposite
 /// directions.
 const CLOCK_SKEW_MAX: Duration = Duration::from_mins(30);
@@ -232,12 +233,13 @@ async fn ask_voter(
     let clock =
         join::ask_ignoring_expiry(identity, address, authority, encode_request(&RequestKind::Clock), VOTER_TIMEOUT).await;
     let clock = clock.map_err(JoinError::Unreachable)?;
+    check_voter_format(address, &clock)?;
     match decode_reply(&clock)? {
         Reply::Clock { unix_ms } => check_skew(address, unix_ms)?,
         reply => return Err(unexpected(reply)),
     }
 
-    let request = encode_request_after(&clock, kind);
+    let request = encode_request(kind);
     let asked = join::ask(identity, address, authority, request, VOTER_TIMEOUT).await.map_err(|error| match error {
         LinkError::Unreachable { .. } | LinkError::NotTrusted { .. } | LinkError::OtherProtocol { .. } => {
             JoinError::Unreachable(error)
@@ -252,22 +254,30 @@ async fn ask_voter(
 }
 
 pub(crate) fn encode_request(kind: &RequestKind) -> Bytes {
-    postcard::to_vec(&Request { version: VERSION, kind: kind.clone() }).expect("serialization cannot fail").into()
+    encode(&Request { version: VERSION, kind: kind.clone() })
 }
 
-/// Encodes a request for the voter that has sent `reply`, with this node's log format if that voter accepts it.
-pub(crate) fn encode_request_after(reply: &[u8], kind: &RequestKind) -> Bytes {
-    let mut request = encode_request(kind).to_vec();
-    if appended_format::<Reply>(reply).is_some() {
-        request.push(NEWEST);
+/// Encodes a request or a reply, followed by this node's log format.
+pub(crate) fn encode(message: &impl Serialize) -> Bytes {
+    postcard::to_vec(&(message, NEWEST)).expect("serialization cannot fail").into()
+}
+
+/// Returns the log format of the sender of an encoded request or reply, if it differs from this node's.
+fn other_format<T: DeserializeOwned>(message: &[u8]) -> Option<String> {
+    match postcard::take_from_bytes::<T>(message).ok()? {
+        (_, [NEWEST, ..]) => None,
+        (_, [format, ..]) => Some(format!("log format {format}")),
+        // Messages have had the format since version 1.0.0.
+        (_, []) => Some("a log format below 7".to_owned()),
     }
-    request.into()
 }
 
-/// Returns the log format that follows an encoded request or reply.
-fn appended_format<T: DeserializeOwned>(message: &[u8]) -> Option<u8> {
-    let (_, rest) = postcard::take_from_bytes::<T>(message).ok()?;
-    rest.first().copied()
+/// Checks that the voter that has sent `reply` has this node's log format.
+pub(crate) fn check_voter_format(address: SocketAddr, reply: &[u8]) -> Result<(), JoinError> {
+    let Some(format) = other_format::<Reply>(reply) else { return Ok(()) };
+
+    let message = format!("the voter at {address} has {format}, and this node has log format {NEWEST}");
+    Err(JoinError::Refused { message, remedy: UPGRADE_ALL_NODES.to_owned() })
 }
 
 /// Decodes an untrusted reply.
@@ -336,7 +346,7 @@ impl RequestHandler for JoinHandler {
         let member = Arc::clone(&self.0);
         Box::pin(async move {
             let reply = member.handle_join_request(&presented, &request).await.unwrap_or_else(|refusal| refusal);
-            postcard::to_vec(&(reply, NEWEST)).expect("serialization cannot fail").into()
+            encode(&reply)
         })
     }
 }
@@ -366,17 +376,12 @@ pub fn read(request: &[u8]) -> Result<Request, Reply> {
     }
 }
 
-/// Checks that the sender of a request could replicate the log. One that does not tell its format reads at most format 6.
-fn check_log_format(state: &State, request: &[u8]) -> Result<(), Reply> {
-    let format = state.format();
-    if format <= appended_format::<Request>(request).unwrap_or(WITH_CATALOG) {
-        return Ok(());
-    }
+/// Checks that the sender of a request has this voter's log format.
+fn check_sender_format(request: &[u8]) -> Result<(), Reply> {
+    let Some(format) = other_format::<Request>(request) else { return Ok(()) };
 
-    Err(Reply::Refused {
-        message: format!("the cluster uses log format {format}, which this node's release of farfork cannot read"),
-        remedy: "upgrade farfork on this node to the voters' release, and retry; a token is still valid".to_owned(),
-    })
+    let message = format!("this node has {format}, and the cluster has log format {NEWEST}");
+    Err(Reply::Refused { message, remedy: UPGRADE_ALL_NODES.to_owned() })
 }
 
 pub(crate) fn refused(refusal: &Refusal) -> Reply {
@@ -396,10 +401,28 @@ fn no_passphrase() -> Reply {
 }
 
 impl Membership {
+    /// Checks that no voter still runs with another log format. Only those that last registered with one are asked, and they may
+    /// have been upgraded or stopped since.
+    pub(crate) async fn check_voter_formats(&self) -> Result<(), JoinError> {
+        let state = self.consensus.stale();
+        let others = state.nodes.iter().filter(|(id, node)| **id != self.node && node.role == Role::Voter);
+        let outdated = others.map(|(_, node)| &node.facts).filter(|facts| facts.log_format() != NEWEST);
+
+        let check = async |address: SocketAddr| {
+            let request = encode_request(&RequestKind::Clock);
+            match join::ask_ignoring_expiry(&self.identity, address, self.root.fingerprint(), request, FORMAT_TIMEOUT).await {
+                Ok(reply) => check_voter_format(address, &reply),
+                Err(_) => Ok(()),
+            }
+        };
+        let checks: Vec<_> = outdated.map(|facts| check(facts.address)).collect();
+        futures_util::future::try_join_all(checks).await.map(drop)
+    }
+
     async fn handle_join_request(&self, presented: &Certificate, request: &[u8]) -> Result<Reply, Reply> {
         let kind = read(request)?.kind;
         if !matches!(kind, RequestKind::Clock | RequestKind::Renew) {
-            check_log_format(&self.consensus.stale(), request)?;
+            check_sender_format(request)?;
         }
 
         let (name, role) = match kind {
@@ -510,16 +533,5 @@ impl Membership {
             remedy: "join the node again with a new token, and a new data directory with its old store/".to_owned(),
         };
         node.map(|node| (node.facts.name.clone(), node.role)).ok_or_else(refused)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn requests_to_older_voters_have_no_log_format() {
-        let reply = postcard::to_vec(&Reply::Clock { unix_ms: 1 }).unwrap();
-        assert_eq!(encode_request_after(&reply, &RequestKind::Renew), encode_request(&RequestKind::Renew));
     }
 }

@@ -1,5 +1,5 @@
 //! Labels by which nodes advertise the features that they support. A job or fork that needs a feature requires its label, so
-//! placement keeps it off nodes that lack the feature, including older ones.
+//! placement keeps it off nodes that lack the feature.
 
 use std::collections::BTreeMap;
 
@@ -10,19 +10,13 @@ use control::state::Node;
 use node::Engine;
 use types::profile::X86_64_V3;
 
-/// Label of a node that supports payload format 2, inputs in variables and files, and escaped placeholders.
-pub const FORMAT_2: &str = "farfork-job-format-2";
-/// Label of a node that supports payload format 3.
-pub const FORMAT_3: &str = "farfork-job-format-3";
-/// Label of a node that supports payload format 4.
-pub const FORMAT_4: &str = "farfork-job-format-4";
 /// Label of a node that builds templates from images and Dockerfiles, which needs guest files.
 pub const BUILDS: &str = "farfork-builds";
 /// Label of a node that can connect tasks to a guest network.
 pub const NETWORK: &str = "farfork-job-network";
 /// Label of a node that itself routes and filters the traffic of its guest network.
 pub const NAT: &str = "farfork-job-nat";
-/// Label that says whether a node can limit the CPU time of machines. Older nodes do not say.
+/// Label that says whether a node can limit the CPU time of machines.
 pub const CPU_LIMITS: &str = "farfork-cpu-limits";
 const YES: &str = "yes";
 
@@ -30,9 +24,6 @@ const YES: &str = "yes";
 #[must_use]
 pub fn of_node(engine: &dyn Engine) -> BTreeMap<String, String> {
     let features = [
-        (FORMAT_2, true),
-        (FORMAT_3, true),
-        (FORMAT_4, true),
         (NETWORK, engine.has_guest_network()),
         (NAT, engine.gateway().is_some()),
         (X86_64_V3, engine.host().is_some_and(|host| host.portable_v3().is_ok())),
@@ -42,8 +33,8 @@ pub fn of_node(engine: &dyn Engine) -> BTreeMap<String, String> {
     features.into_iter().filter(|(_, is_there)| *is_there).map(|(name, _)| label(name)).chain([cpu_limits]).collect()
 }
 
-/// Returns the labels that a node needs to run a fork's children. A feature that no node advertises is not required: an older
-/// node may have it, and any other says what it lacks.
+/// Returns the labels that a node needs to run a fork's children. A feature that no node advertises is not required, so that
+/// the chosen node says what it lacks.
 #[must_use]
 pub fn of_fork(state: &State, request: &ForkRequest) -> BTreeMap<String, String> {
     let network = if request.terms.egress.is_some() { NAT } else { NETWORK };
@@ -56,10 +47,9 @@ pub fn of_fork(state: &State, request: &ForkRequest) -> BTreeMap<String, String>
     features.into_iter().filter(|(_, is_required)| *is_required).map(|(name, _)| label(name)).collect()
 }
 
-/// Whether some of these nodes can limit CPU time, and none is so old that it might without saying so.
+/// Whether some of these nodes can limit CPU time.
 pub fn may_require_cpu_limits(nodes: &[&BTreeMap<String, String>]) -> bool {
-    let said: Option<Vec<&String>> = nodes.iter().map(|node| node.get(CPU_LIMITS)).collect();
-    said.is_some_and(|values| values.iter().any(|value| *value == YES))
+    nodes.iter().any(|node| node.get(CPU_LIMITS).is_some_and(|value| value == YES))
 }
 
 /// Returns a feature as a label.

@@ -233,7 +233,7 @@ impl Membership {
     /// Starts this member from its files. Must be called within a Tokio runtime.
     ///
     /// # Errors
-    /// Fails if the Raft log cannot be opened or loaded. Nothing is changed.
+    /// Fails if the Raft log cannot be opened or loaded, or if a voter runs with another log format. Nothing is changed.
     pub async fn start(
         data: &DataDirectory,
         member: Member,
@@ -279,6 +279,12 @@ impl Membership {
         let connector = Box::new(carrier::QuicConnector::new(client.clone(), Arc::clone(&identity)));
         let parts = Parts { node, name: place.name, consensus: consensus.clone(), disk, connector, identity, trust, root };
         let membership = Arc::new(Self { authority, sealed, secrets, ..Self::new(parts, settings) });
+        // This precedes the handlers, so that a node that may not start has taken no part in Raft.
+        if let Err(error) = membership.check_voter_formats().await {
+            consensus.stop().await;
+            return Err(MemberFilesError::OtherLogFormat(error.to_string()));
+        }
+
         if !voters.is_empty() {
             background::supervise("discovery", &(Arc::clone(&membership), client, voters), discovery::find_voters);
         }

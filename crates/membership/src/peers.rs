@@ -1,6 +1,6 @@
 //! Typed calls to other members. Apart from forwarded requests and streams to agents, every request to another node is a [`Call`].
 //!
-//! Calls use the routes of the HTTP API, which released nodes serve too. Those under `/v1/between/` are only for nodes.
+//! Calls use the routes of the HTTP API. Those under `/v1/between/` are only for nodes.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use api::wire::{
     MachineAnswer, MachinesAnswer, MachinesQuery, NodeFactsAnswer, PushAnswer, PushRequest, RemovedAnswer, Template,
     TemplateContent, TemplatesAnswer, UsageAnswer, UsageQuery,
 };
-use api::{Caller, ErrorCode, segment};
+use api::{Caller, segment};
 use bytes::Bytes;
 use control::state::{ImageKey, JobId, Life};
 use futures_util::future::{BoxFuture, join_all};
@@ -109,12 +109,6 @@ impl CallError {
     #[must_use]
     pub fn status(&self) -> Option<StatusCode> {
         if let Self::Remote { status, .. } = self { Some(*status) } else { None }
-    }
-
-    /// Returns whether the node runs an older version, which lacks the route.
-    #[must_use]
-    pub fn is_unknown_route(&self) -> bool {
-        matches!(self, Self::Remote { error, .. } if error.is_one_of(&[ErrorCode::UnknownRoute]))
     }
 }
 

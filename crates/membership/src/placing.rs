@@ -10,7 +10,7 @@ use control::state::{ImageKey, Resources, Spread};
 use tokio::time::Instant;
 use types::{Digest, FullName, Guard, NodeId};
 
-use crate::{ClusterError, Membership};
+use crate::Membership;
 
 /// Time for which the loads of the nodes are cached. It is the interval between heartbeats.
 const LOADS_AGE_MAX: Duration = Duration::from_millis(500);
@@ -111,12 +111,4 @@ pub fn needs_on(state: &State, node: NodeId, memory_bytes: u64, vcpus: u8) -> Re
 #[must_use]
 pub fn name_of(state: &State, id: NodeId) -> String {
     state.nodes.get(&state.current_id(id)).map_or_else(|| id.to_string(), |node| node.facts.name.to_string())
-}
-
-/// Checks that all nodes know the log format that a feature needs.
-///
-/// # Errors
-/// [`ClusterError::OlderNode`] with a node that does not.
-pub fn check_format(state: &State, format: u8, feature: &'static str) -> Result<(), ClusterError> {
-    state.node_older_than(format).map_or(Ok(()), |node| Err(ClusterError::OlderNode(name_of(state, node), feature)))
 }

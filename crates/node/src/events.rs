@@ -76,9 +76,8 @@ pub struct Page {
     pub started_us: u64,
     /// The node's clock.
     pub clock_us: u64,
-    /// Time of the node's latest event, of any tenant. Released versions do not say.
-    #[serde(default)]
-    pub last_us: Option<u64>,
+    /// Time of the node's latest event, of any tenant.
+    pub last_us: u64,
 }
 
 impl Range {
@@ -136,7 +135,7 @@ impl EventLog {
     fn read(&self, range: &Range) -> Page {
         let clock_us = self.advance(range.until_us);
         let inner = self.inner.lock();
-        let (started_us, last_us) = (self.started_us, Some(*self.last_us.borrow()));
+        let (started_us, last_us) = (self.started_us, *self.last_us.borrow());
         let clock_us = clock_us.max(inner.clock_us);
         let mut page = Page { events: Vec::new(), until_us: range.until_us, evicted_us: 0, started_us, clock_us, last_us };
         let is_visible = |tenant: &Option<String>| tenant.is_none() || range.tenant.is_none() || *tenant == range.tenant;

@@ -9,8 +9,7 @@ use catalog::{Hold, Scope};
 use control::State;
 use control::catalog::names;
 use control::command::{CatalogStep, Command, CommandResponse, Key};
-use control::state::{HistoryStep, ImageKey, PauseStep, Paused, VolumeStep, format};
-use membership::placing::check_format;
+use control::state::{HistoryStep, ImageKey, PauseStep, Paused, VolumeStep};
 use membership::{LocalNode, Membership, OperationError};
 use node::NodeError;
 use node::settings::Record;
@@ -111,7 +110,6 @@ impl Importer {
         record: CheckpointRecord,
         once: Uuid,
     ) -> Result<(), OperationError> {
-        self.check_format(format::WITH_HISTORIES, "checkpoints").await?;
         let (member, tenant) = (self.local.member()?, image.tenant().clone());
         self.add_template(&names::checkpoint(&tenant, id), image, None, Uuid::now_v7()).await?;
         let step = HistoryStep::AddCheckpoint { id, tenant, machine: record.machine, history: record.history };
@@ -130,7 +128,6 @@ impl Importer {
         record: Secret,
         once: Uuid,
     ) -> Result<(), OperationError> {
-        self.check_format(format::WITH_PAUSED, "paused machines").await?;
         let (member, key) = (self.local.member()?, key_of(image));
         let paused = Paused { image: key.clone(), copies: vec![member.node()], record, taken: None };
         let Some(decoded) = record_of(&paused).ok().filter(|record| record.id == id && record.tenant == key.tenant) else {
@@ -160,7 +157,6 @@ impl Importer {
         record: VolumeRecord,
         once: Uuid,
     ) -> Result<(), OperationError> {
-        self.check_format(format::WITH_VOLUMES, "volumes").await?;
         let region = image.head().regions.first().filter(|_| image.head().is_volume());
         let size = region.and_then(|region| DiskSize::from_bytes(region.size_bytes()).ok());
         let size = size.ok_or_else(|| OperationError::Invalid(format!("the image of {name} is not a volume")))?;
@@ -201,13 +197,6 @@ impl Importer {
         let mut opened = Vec::new();
         for digest in mounted_versions(image.head()) {
             let (member, key) = (self.local.member()?, ImageKey { tenant: image.tenant().clone(), digest });
-            if let Err(error) = self.check_format(format::WITH_CATALOG, "imported templates with volumes").await {
-                // During an upgrade, an image of this cluster can still be restored from the bucket.
-                if member.read().await?.volumes.versions.contains_key(&key) {
-                    continue;
-                }
-                return Err(error);
-            }
             let file = names::volume_version(&key);
             let hold = self.files.executor()?.hold(Scope::Copy(file.clone())).await;
             let (volumes, wanted) = (self.local.service().volumes(), key.clone());
@@ -251,11 +240,6 @@ impl Importer {
 
     fn data_bytes(&self, file: &FullName) -> u64 {
         self.local.store().entry(file).map_or(0, |entry| entry.data_bytes)
-    }
-
-    async fn check_format(&self, format: u8, what: &'static str) -> Result<(), OperationError> {
-        let state = self.local.member()?.read().await?;
-        Ok(check_format(&state, format, what)?)
     }
 }
 

@@ -11,7 +11,6 @@ use catalog::{Deletion, Hold, Scope};
 use consensus::ConsensusError;
 use control::catalog::{COPIES, Kind, names};
 use control::command::{Command, Refusal};
-use control::state::format::WITH_HISTORIES;
 use control::state::{HistoryStep, ImageKey, Life};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -307,7 +306,7 @@ impl Templates {
             Err(_) => None,
         };
         let digest = match &state {
-            Some(state) => Membership::template(state, name).filter(|_| state.node_older_than(WITH_HISTORIES).is_none()),
+            Some(state) => Membership::template(state, name),
             None => stored,
         };
         let Some(digest) = digest else { return Ok(()) };
@@ -319,11 +318,9 @@ impl Templates {
             return Ok(());
         }
         let found = search(&self.local, BTreeSet::from([image_state(&name.tenant, digest)])).await?;
-        // A slow or restarting node counts as a reference. Lost and older nodes do not, or every template would be kept.
+        // A slow or restarting node counts as a reference. A lost one does not, or every template would be kept.
         let state = self.local.stale_state();
-        let may_refer = |(node, error): &(NodeId, CallError)| {
-            !error.is_unknown_route() && state.nodes.get(node).is_some_and(|node| node.life != Life::Lost)
-        };
+        let may_refer = |(node, _): &(NodeId, CallError)| state.nodes.get(node).is_some_and(|node| node.life != Life::Lost);
         if !found.unused.is_empty() && !found.failures.iter().any(may_refer) {
             return Ok(());
         }

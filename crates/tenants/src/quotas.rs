@@ -9,10 +9,8 @@ use api::{Caller, ErrorCode, Who};
 use control::State;
 use control::command::Command;
 use control::quota::{Amounts, Exceeded};
-use control::state::format::{WITH_KEY_REMOVAL, WITH_TENANTS};
 use control::state::{Level, Quota, Resources, TenantStep};
 use futures_util::StreamExt;
-use membership::placing::check_format;
 use membership::{ClusterError, LocalNode, Membership, OperationError};
 use node::guest::template::BuildSpec;
 use node::service::ForkSpec;
@@ -81,11 +79,8 @@ impl Quotas {
     /// Replaces the permissions of a tenant. Builds that are running continue.
     ///
     /// # Errors
-    /// Fails if a node is too old, or there is no quorum.
+    /// Fails if there is no quorum.
     pub async fn set_permissions(&self, tenant: &Tenant, permissions: Permissions) -> Result<(), OperationError> {
-        let state = self.local.member()?.read().await?;
-        check_format(&state, WITH_KEY_REMOVAL, "builds by submit users")?;
-
         let step = TenantStep::SetSubmitBuilds(tenant.clone(), permissions.submit_builds);
         self.commit_for_tenant(tenant, step).await.map(drop)
     }
@@ -136,8 +131,10 @@ impl Quotas {
 
     /// Commits a change, and waits until the nodes that respond have applied it. Returns the new state.
     pub(crate) async fn commit_for_tenant(&self, tenant: &Tenant, step: TenantStep) -> Result<Arc<State>, OperationError> {
-        let (member, state) = (self.local.member()?, self.local.member()?.read().await?);
-        check_format(&state, WITH_TENANTS, "quotas and secrets")?;
+        let member = self.local.member()?;
+        // Without a quorum, this fails with the certainty that nothing has changed.
+        member.read().await?;
+
         member.propose(None, Command::Tenants(step)).await?;
         self.accounts()?.survey(tenant, Purpose::Sync).await;
         Ok(member.read_after_commit().await?)

@@ -6,8 +6,6 @@ use std::sync::Arc;
 use api::{Caller, wire};
 use control::command::{Command, Refusal};
 use control::state::RecordChange;
-use control::state::format::WITH_CATALOG;
-use membership::placing::check_format;
 use membership::{ClusterError, LocalNode, OperationError};
 use types::{Digest, Secret};
 
@@ -52,8 +50,6 @@ impl RecordStore {
             )));
         }
         let member = self.local.member()?;
-        let state = member.consensus.stale();
-        check_format(&state, WITH_CATALOG, "records")?;
         let digest = |value: Secret| Digest::of(value.expose().as_bytes());
         let changes =
             changes.into_iter().map(|change| RecordChange { key: change.key, old: change.old.map(digest), new: change.new });

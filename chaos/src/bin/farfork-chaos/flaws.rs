@@ -93,7 +93,7 @@ async fn find(arguments: &Arguments, flaw: &Flaw, seed: u64) -> Result<Option<Fo
     let environment: BTreeMap<String, String> =
         environment.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
     let Arguments { farfork, directory, new, disk, .. } = arguments;
-    let (_own, cluster) = Own::make(farfork, farfork, directory, *new, disk, environment).await?;
+    let (_own, cluster) = Own::make(farfork, directory, *new, disk, environment).await?;
     ensure!(cluster.is_test_build, "{} is not a test build, so it has no known bugs to enable", farfork.display());
     let only = ONLY.iter().find(|(name, _)| *name == flaw.name).map(|(_, classes)| *classes);
     let classes = faults::possible(only.unwrap_or(Class::value_variants()).iter().copied(), &cluster).await?;

@@ -17,7 +17,7 @@ use chaos::launcher::LocalCluster;
 use rustix::process::geteuid;
 use tempfile::TempDir;
 
-use crate::cluster::{Cluster, GUEST_NETWORK, is_test_build};
+use crate::cluster::{Cluster, GUEST_NETWORK};
 use crate::shell::Shell;
 
 /// Moves a data directory onto its own loop device, and prints the device.
@@ -71,10 +71,8 @@ struct Disk {
 }
 
 impl Own {
-    /// Starts a cluster of `count` nodes under `directory` with the farfork binary `first`. Restarted nodes run the binary
-    /// `program`.
+    /// Starts a cluster of `count` nodes under `directory` with the farfork binary `program`.
     pub(crate) async fn make(
-        first: &Path,
         program: &Path,
         directory: &Path,
         count: u8,
@@ -83,11 +81,9 @@ impl Own {
     ) -> Result<(Self, Cluster)> {
         let directory = tempfile::Builder::new().prefix("farfork-chaos-").tempdir_in(directory);
         let directory = directory.context("failed to create the cluster's directory; choose another with --directory")?;
-        let mut own = Self { directory, program: first.to_owned(), disks: Vec::new() };
+        let mut own = Self { directory, program: program.to_owned(), disks: Vec::new() };
         own.up(&["up", "--nodes", &count.to_string()], &environment)?;
         let mut cluster = Cluster::of_up(program, &own.place(), environment).await?;
-        // Both programs must be test builds, because the fault injection signals would kill any other build.
-        cluster.is_test_build &= is_test_build(first)?;
         let here = Shell::Here { namespace: None };
         let has_loop_devices = here.run("command -v mkfs.ext4 && losetup --find", &[]).await;
         if let Err(error) = &has_loop_devices {
@@ -96,14 +92,11 @@ impl Own {
         if cluster.is_isolated() && geteuid().is_root() && has_loop_devices.is_ok() {
             own.up(&["down"], &cluster.environment)?;
             own.put_on_disks(&cluster, disk).await?;
-            // Enable guest networks only if every node runs the binary under test, because an older release may not know this
-            // environment variable.
-            if first == program && Path::new("/dev/net/tun").exists() {
+            if Path::new("/dev/net/tun").exists() {
                 cluster.environment.insert(GUEST_NETWORK.to_owned(), "10.90.0.0/20".to_owned());
             }
             own.up(&["up"], &cluster.environment)?;
         }
-        own.program = program.to_owned();
         Ok((own, cluster))
     }
 

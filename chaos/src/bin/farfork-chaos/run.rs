@@ -18,7 +18,6 @@ use crate::own::{Own, enter_own_namespaces};
 use crate::report::{Run, Summary};
 use crate::round;
 use crate::s3::Bucket;
-use crate::shell::Shell;
 use crate::workload::{self, Failure, Workload};
 
 /// Time after which a temporary cluster suspects that a silent node has failed. It is low to keep rounds short.
@@ -35,11 +34,8 @@ pub(crate) struct Arguments {
     /// Path of the farfork program [default: `farfork` in PATH]
     #[arg(long, value_name = "PATH", default_value = "farfork")]
     farfork: PathBuf,
-    /// Start the new cluster with this older farfork; each node that restarts is upgraded to --farfork
-    #[arg(long, value_name = "PATH", requires = "new")]
-    from: Option<PathBuf>,
     /// Give the new cluster an S3 bucket on loopback. Needs SeaweedFS (`weed`), which `make setup` installs
-    #[arg(long, requires = "new", conflicts_with_all = ["from", "up", "inventory"])]
+    #[arg(long, requires = "new", conflicts_with_all = ["up", "inventory"])]
     bucket: bool,
     /// Number of rounds
     #[arg(long, value_name = "N", default_value_t = 20)]
@@ -192,15 +188,7 @@ async fn find(arguments: &Arguments) -> Result<(Guard, Cluster)> {
     let bucket = arguments.bucket.then(|| Bucket::start(&arguments.directory)).transpose()?;
     environment.extend(bucket.iter().flat_map(Bucket::environment));
     println!("starting a cluster of {count} nodes in {}", arguments.directory.display());
-    let first = arguments.from.as_ref().unwrap_or(&arguments.farfork);
-    let (own, mut cluster) =
-        Own::make(first, &arguments.farfork, &arguments.directory, count, &arguments.disk, environment).await?;
-    // An earlier release runs each node entirely in a namespace.
-    for host in cluster.hosts.iter().filter(|_| arguments.from.is_some()) {
-        if let (Some(bucket), Shell::Here { namespace: Some(namespace) }) = (&bucket, &host.shell) {
-            bucket.follow(namespace);
-        }
-    }
+    let (own, mut cluster) = Own::make(&arguments.farfork, &arguments.directory, count, &arguments.disk, environment).await?;
     cluster.bucket = bucket;
     Ok((Guard::Own(own), cluster))
 }
@@ -302,15 +290,11 @@ impl Arguments {
             Which { inventory: Some(file), .. } => flag("inventory", file)?,
             _ => String::new(),
         };
-        let from = match &self.from {
-            Some(from) => format!(" {}", flag("from", from)?),
-            None => String::new(),
-        };
         let bucket = if self.bucket { " --bucket" } else { "" };
         let slow = if self.slow > 1 { format!(" --slow {}", self.slow) } else { String::new() };
         let only = classes.iter().map(|class| class.name()).collect::<Vec<_>>().join(",");
         let farfork = flag("farfork", &self.farfork)?;
-        Ok(format!("farfork-chaos run {which} {farfork}{from}{bucket}{slow} --seed {seed} --only {only}"))
+        Ok(format!("farfork-chaos run {which} {farfork}{bucket}{slow} --seed {seed} --only {only}"))
     }
 }
 

@@ -21,8 +21,7 @@ pub(super) fn check(request: &JobRequest, origin: &Origin) -> Result<(), JobErro
     })
 }
 
-/// Returns whether the job's code may read the global `INPUT`. If it cannot, the request omits the field `json_inputs`, because
-/// older nodes reject that field.
+/// Returns whether the job's code may read the global `INPUT`. If it cannot, its inputs are not parsed as JSON.
 pub(super) fn may_read_input(request: &JobRequest) -> bool {
     matches!(&request.work, Work::Eval(code) if code.contains(INPUT_GLOBAL) || !(usage(request).has_input() || request.placeholders && code.contains("{index}")))
 }

@@ -180,7 +180,6 @@ pub(super) enum Tool {
     Move {
         machine: String,
         /// Name of the node; by default any other with room.
-        #[serde(alias = "to")]
         on: Option<String>,
     },
     /// Runs a shell command once per input, each time in a new machine forked from a template, across all nodes. Returns the

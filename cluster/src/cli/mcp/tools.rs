@@ -325,7 +325,7 @@ impl Tools<'_> {
             return Err(invalid_arguments(format!("{machine} is not a running child of a branch")));
         }
         let all = client.list_machines(&MachinesQuery::default()).await?.value.machines;
-        // A move, a resume or a rollback gives a child another image, but not another branch. Older nodes have no histories.
+        // A move, a resume or a rollback gives a child another image, but not another branch.
         let branch_of = async |id: MachineId| {
             let events = client.history(&id.to_string()).await.ok()?.value.events;
             events.into_iter().rfind(|event| event.kind == EventKind::Branch)?.state

@@ -13,7 +13,6 @@ use api::wire::{
     BuildRequest, BuildSource, BuildStart, ClusterBuildRequest, DeriveRequest, GuestImage, GuestProgram, ModelChoice, Template,
 };
 use clap::Args;
-use hyper::StatusCode;
 use rootfs::RootfsError;
 use types::DiskSize;
 
@@ -128,7 +127,7 @@ struct Build {
     initrd: Option<PathBuf>,
     /// RAM, a multiple of 2MiB [default: 128MiB; 192MiB with Debian's kernel; 1GiB for docker://IMAGE, a Dockerfile,
     /// `sandbox` and `code-interpreter`]
-    #[arg(long = "ram", alias = "memory", value_name = "SIZE", value_parser = size::parse)]
+    #[arg(long = "ram", value_name = "SIZE", value_parser = size::parse)]
     memory: Option<u64>,
     /// Virtual CPUs: up to 32 on KVM, and 8 on the software CPU
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=32))]
@@ -244,7 +243,6 @@ async fn build_in_cluster(build: Build, context: &Context) -> Result<(), CliErro
     let request = ClusterBuildRequest {
         name: Some(name),
         memory_bytes: build.memory,
-        // Older nodes refuse the field.
         vcpus: Some(build.vcpus).filter(|vcpus| *vcpus > 1),
         disk_bytes: build.disk,
         cpu_model: build.cpu_model,
@@ -297,10 +295,10 @@ async fn build(build: Build, context: &Context) -> Result<(), CliError> {
         deadline_ms: Some(build.deadline.saturating_mul(1000)),
         tenant: None,
     };
-    let answer = match request_build(&request, context).await {
+    let answer = match follow(&request, context).await {
         // A failure of the container image's own command is not fatal: the template is still useful for `farfork exec`.
         Err(error) if request.ready.is_none() && is_program_failure(&error) => {
-            let answer = request_build(&BuildRequest { program: None, image, ..request }, context).await?;
+            let answer = follow(&BuildRequest { program: None, image, ..request }, context).await?;
             let said = format!("warning: {name} runs nothing, because its image's command could not be started: {error}");
             stderr_line!("{}", printable(&said));
             answer
@@ -330,16 +328,6 @@ async fn file_system(name: &str, named: PathBuf, disk: Option<u64>) -> Result<ro
         made
     };
     Ok(made.map_err(|error| CliError::Runtime(std::io::Error::other(error)))??)
-}
-
-/// Requests the build. Older nodes reject the `image` field, so a rejected request is retried without it.
-async fn request_build(request: &BuildRequest, context: &Context) -> Result<Parsed<Template>, ClientError> {
-    match follow(request, context).await {
-        Err(ClientError::Refused { status: StatusCode::BAD_REQUEST, .. }) if request.image.is_some() => {
-            follow(&BuildRequest { image: None, ..request.clone() }, context).await
-        }
-        answer => answer,
-    }
 }
 
 /// Sends the build request, and shows the current stage until the build finishes.

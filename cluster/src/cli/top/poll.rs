@@ -42,8 +42,8 @@ pub(super) async fn poll(client: &Client) -> Result<Responses, ClientError> {
         tokio::join!(timed(client.list_templates()), timed(client.list_jobs()), facts(client, nodes(&responses)),);
     responses.note("templates", templates, |responses, templates| responses.templates = Some(templates));
     match jobs {
-        // Older nodes have no jobs, and neither do nodes outside a cluster.
-        Err(PollError::Request(error)) if has_code(&error, &[ErrorCode::UnknownRoute, ErrorCode::NoCluster]) => {}
+        // A node outside a cluster has no jobs.
+        Err(PollError::Request(error)) if has_code(&error, &[ErrorCode::NoCluster]) => {}
         jobs => responses.note("jobs", jobs, |responses, jobs| responses.jobs = Some(jobs)),
     }
     for (name, facts) in facts {

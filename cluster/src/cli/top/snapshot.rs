@@ -130,7 +130,7 @@ impl Host {
     }
 
     fn of(row: &NodeRow, leader: Option<NodeId>) -> Self {
-        let in_use = row.in_use.as_ref().unwrap_or(&row.taken);
+        let in_use = &row.in_use;
         Self {
             is_leader: leader == Some(row.id),
             is_cordoned: row.is_cordoned,

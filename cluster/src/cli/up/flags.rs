@@ -142,8 +142,9 @@ mod tests {
 
     #[test]
     fn flags_reach_every_node_except_those_that_bind_an_address() {
-        let given = "--e2b 127.0.0.1:3000 --e2b-plain --label a=b --no-shared-code --https=127.0.0.1:1 --machine-memory 1GiB";
-        let shared = "--label=a=b --no-shared-code";
+        let given =
+            "--e2b 127.0.0.1:3000 --e2b-plain --node-label a=b --no-shared-code --https=127.0.0.1:1 --machine-memory 1GiB";
+        let shared = "--node-label=a=b --no-shared-code";
         let first = format!("--e2b=127.0.0.1:3000 --e2b-plain {shared} --https=127.0.0.1:1 --machine-memory=1GiB --cpu=soft");
         assert_eq!(flags(given, None, 0), first);
         assert_eq!(flags(given, None, 1), format!("{shared} --machine-memory=1GiB --cpu=soft"));

@@ -240,7 +240,7 @@ impl<'a> Nodes<'a> {
             .map_err(|error| UpError::io(&node_paths.log, error))?;
         let log_bytes = log.metadata().map_err(failed)?.len();
         let mut command = Command::new(std::env::current_exe().map_err(failed)?);
-        command.args(["node", "--detached", "--label", "zone=local", "--listen", &node.address.to_string()]);
+        command.args(["node", "--detached", "--node-label", "zone=local", "--listen", &node.address.to_string()]);
         command.args(flags::of_node(&self.state, index, server::daemon::capacity(None).memory_bytes));
         if let Some(namespace) = self.state.namespace(node) {
             command.arg("--peer-namespace").arg(network::path(&namespace));

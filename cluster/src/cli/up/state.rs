@@ -204,7 +204,12 @@ impl Directory {
         if let Some(found) = format.filter(|found| *found > u64::from(FORMAT)) {
             return Err(UpError::Newer { file, found, known: FORMAT });
         }
-        let state: State = serde_json::from_slice(&bytes).map_err(|source| UpError::Damaged { file, source })?;
+        let mut state: State = serde_json::from_slice(&bytes).map_err(|source| UpError::Damaged { file, source })?;
+
+        // Version 1.0.0 has stored the earlier name of --node-label as it was given.
+        for flag in state.flags.iter_mut().filter(|flag| flag.split('=').next() == Some("--label")) {
+            flag.replace_range(.."--".len(), "--node-");
+        }
         Ok(Some(State { format: FORMAT, ..state }))
     }
 

@@ -120,7 +120,7 @@ fn real_each_task_has_its_own_image_and_a_missing_one_fails_only_its_tasks() {
     let said = cluster.node(0).cli(&[&run[..], &["--", "true"]].concat());
     assert!(said.out.matches("`builds`").count() == 2 && said.err.contains("repeat it with --key"), "{said:?}");
     assert_eq!(cluster.node(0).cli(&[&run[..], &["--detach", "--", "true"]].concat()).code, Some(2));
-    let mut waiting = cluster.node(0).command(&["fork", &image, "--memory", "64MiB", "--wait", "4m"]).spawn().unwrap();
+    let mut waiting = cluster.node(0).command(&["fork", &image, "--ram", "64MiB", "--wait", "4m"]).spawn().unwrap();
     std::thread::sleep(std::time::Duration::from_secs(1));
     cluster.node(0).json(&["quota", "rm", "default"]);
     assert!(waiting.wait().unwrap().success(), "a fork waits for room for its build");
@@ -162,8 +162,8 @@ fn real_private_addresses_and_named_builds_need_their_rights() {
         assert_eq!(as_user(&cluster, level, &flags).code, Some(0));
     }
     fs::write(work.join("Dockerfile"), format!("FROM scratch\nADD http://{}/v2/ /file", images.registry.address())).unwrap();
-    let fork = ["fork", &image, "--memory", "128MiB"];
-    let named = ["template", "build", "app", "--rootfs", &image, "--memory", "128MiB"];
+    let fork = ["fork", &image, "--ram", "128MiB"];
+    let named = ["template", "build", "app", "--rootfs", &image, "--ram", "128MiB"];
     for (user, arguments, why) in [
         ("submit", &fork[..], "private or loopback address"),
         ("submit", &named, "only admins"),
@@ -241,6 +241,6 @@ fn real_template_from_before_the_cluster_can_be_resized_and_rebuilt() {
     cluster.node_args = vec![linux::cpu()];
     cluster.adopt(0, node.crash());
     let cluster = cluster.joined(1);
-    assert_eq!(cluster.node(0).json(&["fork", "app", "--memory", "160MiB"])["image"]["memory_bytes"], 160 << 20);
+    assert_eq!(cluster.node(0).json(&["fork", "app", "--ram", "160MiB"])["image"]["memory_bytes"], 160 << 20);
     super::steps_run(&built(cluster.node(0)));
 }

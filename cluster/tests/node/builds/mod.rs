@@ -77,7 +77,7 @@ fn shell(directory: &Path, script: &str, arguments: &[&str]) {
 fn build_command(node: &Node, name: &str, context: &Path, dockerfile: &str, more: &[&str]) -> Command {
     let file = format!("{name}.Dockerfile");
     fs::write(context.join(&file), dockerfile).unwrap();
-    let mut command = node.command(&[&["template", "build", name, "-f", &file, ".", "--memory", "128MiB"], more].concat());
+    let mut command = node.command(&[&["template", "build", name, "-f", &file, ".", "--ram", "128MiB"], more].concat());
     command.current_dir(context);
     command
 }

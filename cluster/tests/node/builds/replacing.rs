@@ -15,7 +15,7 @@ fn replace_while_forking(nodes: &[&Node]) {
     let context = tempfile::tempdir().unwrap();
     let shown = |node: &Node| node.json(&["template", "show", "app"])["image"]["memory_bytes"].as_u64();
     let replace = |round: usize| {
-        let mut command = nodes[0].command(&["template", "build", "app", ".", "--memory", ["128MiB", "160MiB"][round % 2]]);
+        let mut command = nodes[0].command(&["template", "build", "app", ".", "--ram", ["128MiB", "160MiB"][round % 2]]);
         let output = command.current_dir(context.path()).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         let earlier = [160 << 20, 128 << 20][round % 2];

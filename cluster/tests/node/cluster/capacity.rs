@@ -6,7 +6,7 @@ use super::stage::Cluster;
 use crate::support::{eventually, ids};
 
 const EACH: &str = "16MiB";
-const FORK: [&str; 7] = ["fork", "--guest", "probe", "--memory", "16MiB", "--limit", EACH];
+const FORK: [&str; 7] = ["fork", "--guest", "probe", "--ram", "16MiB", "--memory-limit", EACH];
 
 /// Lengthens the timeout after which a node takes a slow leader for a lost quorum, and forks without a lease.
 const PATIENT: &str = "--suspect-after=15s";
@@ -46,7 +46,7 @@ fn unplaced_forks_do_not_exceed_node_capacity() {
         let taken = cluster.row(1, 0)["taken"]["memory_bytes"].as_u64().unwrap_or_default();
         taken >= (running as u64) << 24 && taken <= 256 << 20
     });
-    let branched = node.cli(&["branch", &node.machines()[0], "-n", "17", "--limit", EACH, "--output", "json"]);
+    let branched = node.cli(&["branch", &node.machines()[0], "-n", "17", "--memory-limit", EACH, "--output", "json"]);
     assert_eq!((branched.code, &*branched.error_code()), (Some(4), "NO_PLACE"), "{branched:?}");
     // Released capacity can be used again.
     node.json(&["kill", "--all"]);
@@ -104,7 +104,8 @@ fn drained_node_releases_its_lease_and_isolated_node_keeps_forking() {
 fn single_local_forks_use_the_lease_and_are_placed_beyond_it() {
     let mut cluster = small(Cluster::with_fakes("single", 2, 2));
     cluster.template(0, "warm");
-    let fork = |cluster: &Cluster| cluster.node(0).json(&["fork", "warm", "--limit", EACH])["children"][0]["node"].clone();
+    let fork =
+        |cluster: &Cluster| cluster.node(0).json(&["fork", "warm", "--memory-limit", EACH])["children"][0]["node"].clone();
     // The first fork is placed on the node with the image, which then requests a lease.
     let here = fork(&cluster);
     let on: Vec<Value> = (0..20).map(|_| fork(&cluster)).collect();
@@ -130,7 +131,7 @@ fn single_local_forks_use_the_lease_and_are_placed_beyond_it() {
     // Retry the fork: node 1 has just restarted, so the first attempt may fail on a connection to its old process.
     let mut said = None;
     eventually("the fork succeeds", || {
-        said = Some(cluster.node(0).cli(&["fork", "warm", "--limit", EACH, "--output", "json"]));
+        said = Some(cluster.node(0).cli(&["fork", "warm", "--memory-limit", EACH, "--output", "json"]));
         said.as_ref().is_some_and(|said| said.code == Some(0))
     });
     let forked: Value = serde_json::from_str(&said.unwrap().out).unwrap();
@@ -181,7 +182,7 @@ fn one_cpu_admits_hundreds_of_forks_and_the_error_says_how_many_fit() {
     cluster.wait_for_nodes(1, 1);
     eventually("the node has reported its capacity", || cluster.row(0, 0)["capacity"]["memory_bytes"] == 1 << 30);
     cluster.template(0, "warm");
-    let said = cluster.node(0).cli(&["fork", "warm", "-n", "1000", "--limit", "2MiB", "--output", "json"]);
+    let said = cluster.node(0).cli(&["fork", "warm", "-n", "1000", "--memory-limit", "2MiB", "--output", "json"]);
     let forked: Value = serde_json::from_str(&said.out).unwrap_or_else(|_| panic!("{said:?}"));
     let count = ids(&forked["children"]).len();
     assert!((400..=512).contains(&count), "{count}");
@@ -226,7 +227,7 @@ fn measured_memory_is_reported_and_controls_admission() {
         cluster.row(0, 0)["in_use"]["memory_bytes"].as_u64().is_some_and(|bytes| bytes >= 240 << 20)
     });
     assert_eq!(node.json(&["node", "show"])["memory"]["used_bytes"], 244 << 20);
-    let refused = node.cli(&["fork", "warm", "--limit", "32MiB", "--output", "json"]);
+    let refused = node.cli(&["fork", "warm", "--memory-limit", "32MiB", "--output", "json"]);
     assert_eq!((refused.code, &*refused.error_code()), (Some(4), "NO_PLACE"), "{refused:?}");
     assert_eq!(node.machines().len(), 4);
 }

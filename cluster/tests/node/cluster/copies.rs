@@ -75,7 +75,7 @@ fn damaged_pack_is_repaired_from_the_other_copy() {
         assert!(std::fs::read(exported(&cluster, host)).unwrap() == bytes, "the export of node {host} has changed");
     }
 
-    let machine = ids(&cluster.node(0).json(&["fork", "--guest", "probe", "--memory", "16MiB"])["children"]).remove(0);
+    let machine = ids(&cluster.node(0).json(&["fork", "--guest", "probe", "--ram", "16MiB"])["children"]).remove(0);
     assert_eq!(cluster.node(0).json(&["pause", &machine])["copies"].as_array().unwrap().len(), 2);
     let paused = stored(&cluster, 0).names().into_iter().find(|name| name.starts_with("paused.")).unwrap();
     stored(&cluster, 0).flip(stored(&cluster, 0).digest(&paused));

@@ -101,8 +101,8 @@ fn a_new_cluster_builds_x86_64_v3_by_default_and_runs_both_models() {
 
     // The node that has joined takes the default from the cluster.
     let node = cluster.node(1);
-    node.json(&["template", "build", "new", "--memory", "64MiB"]);
-    node.json(&["template", "build", "old", "--memory", "64MiB", "--cpu-model", "x86-64-v2"]);
+    node.json(&["template", "build", "new", "--ram", "64MiB"]);
+    node.json(&["template", "build", "old", "--ram", "64MiB", "--cpu-model", "x86-64-v2"]);
 
     for (template, has_avx2) in [("new", true), ("old", false)] {
         let parent = ids(&node.json(&["fork", template, "--on", "node-1"])["children"]).remove(0);

@@ -68,7 +68,7 @@ fn forks_prefer_the_node_with_the_image() {
     cluster.node(2).json(&["kill", "--all"]);
     assert!(cluster.node(1).machines().is_empty());
     // A request beyond the cluster's capacity is rejected.
-    let too_many = cluster.node(1).cli(&["fork", "warm", "--limit", "1024GiB", "--output", "json"]);
+    let too_many = cluster.node(1).cli(&["fork", "warm", "--memory-limit", "1024GiB", "--output", "json"]);
     assert_eq!((too_many.code, &*too_many.error_code()), (Some(4), "NO_PLACE"), "{too_many:?}");
     // Removing a template removes its name on all nodes at once. Its image is released later, when nothing refers to it.
     cluster.node(2).json(&["template", "rm", "warm"]);
@@ -103,7 +103,7 @@ fn forks_run_on_the_named_node() {
     assert_eq!(spread(&cluster, &here), BTreeMap::from([("node-0".to_owned(), 1)]));
     assert!(here["freeze"]["stall_us"].is_u64(), "{here}");
     let id = cluster.row(0, 1)["id"].as_str().unwrap().to_owned();
-    let guest = ["fork", "--guest", "probe", "--memory", "16MiB", "-n", "2", "--verify", "--on", &id[28..]];
+    let guest = ["fork", "--guest", "probe", "--ram", "16MiB", "-n", "2", "--verify", "--on", &id[28..]];
     let guest = cluster.node(0).json(&guest);
     assert_eq!(spread(&cluster, &guest), BTreeMap::from([("node-1".to_owned(), 2)]));
     let own = cluster.node(1).json(&["fork", "warm", "--on", "node-1"]);
@@ -160,7 +160,7 @@ fn template_outlives_the_node_that_built_it() {
 fn lost_template_can_be_imported_under_its_name() {
     let mut cluster = Cluster::new("lost", 3, 3);
     cluster.template(2, "warm");
-    let another = cluster.node(2).json(&["fork", "--guest", "probe", "--memory", "32MiB"]);
+    let another = cluster.node(2).json(&["fork", "--guest", "probe", "--ram", "32MiB"]);
     cluster.node(2).json(&["image", "save", another["image"]["id"].as_str().unwrap(), "other"]);
     let files = tempfile::tempdir().unwrap();
     let file = |name: &str| files.path().join(name).to_str().unwrap().to_owned();
@@ -189,7 +189,7 @@ fn stale_template_file_is_renamed() {
     cluster.template(2, "warm");
     cluster.crash(2);
     eventually("the name is free", || cluster.node(0).cli(&["template", "rm", "warm"]).code == Some(0));
-    let another = cluster.node(0).json(&["fork", "--guest", "probe", "--memory", "32MiB"]);
+    let another = cluster.node(0).json(&["fork", "--guest", "probe", "--ram", "32MiB"]);
     cluster.node(0).json(&["image", "save", another["image"]["id"].as_str().unwrap(), "warm"]);
     cluster.start(2);
     let names = |host: usize| {

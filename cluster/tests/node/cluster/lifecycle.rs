@@ -19,8 +19,8 @@ fn two_nodes(name: &str, node_args: &[&str]) -> Cluster {
 
 /// Forks a probe guest with the terms that `assert_runs_once` expects.
 fn machine(node: &Node) -> String {
-    let terms = ["--label", "a=b", "--limit", "16MiB", "--lifetime", "1h"];
-    ids(&node.json(&[&["fork", "--guest", "probe", "--memory", "16MiB"][..], &terms[..]].concat())["children"]).remove(0)
+    let terms = ["--label", "a=b", "--memory-limit", "16MiB", "--lifetime", "1h"];
+    ids(&node.json(&[&["fork", "--guest", "probe", "--ram", "16MiB"][..], &terms[..]].concat())["children"]).remove(0)
 }
 
 fn shown(node: &Node, id: &str) -> Value {
@@ -58,7 +58,7 @@ fn listings_and_events_show_the_states_of_a_pause() {
 
     node.json(&["resume", &id, "--on", "node-0"]);
     assert_runs_once(node, &id);
-    node.json(&["move", &id, "--to", "node-1"]);
+    node.json(&["move", &id, "--on", "node-1"]);
     assert_runs_once(node, &id);
     node.json(&["kill", &id]);
     assert_eq!(shown(node, &id)["lifecycle"], "ended");

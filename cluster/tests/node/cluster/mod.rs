@@ -32,7 +32,6 @@ mod shutdown;
 pub(crate) mod stage;
 mod templates;
 mod tenants;
-mod upgrade;
 pub(crate) mod users;
 mod versions;
 mod watch;

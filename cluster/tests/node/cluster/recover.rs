@@ -147,7 +147,7 @@ fn real_machine_returns_whose_pause_the_recovered_voter_has_missed() {
     cluster.node_args = vec!["--on-stop=preserve".to_owned()];
     let mut cluster = cluster.joined(1);
     cluster.node(0).json(&["node", "cordon", "node-0"]);
-    let machines = ids(&cluster.node(1).json(&["fork", "--guest", "probe", "--memory", "16MiB"])["children"]);
+    let machines = ids(&cluster.node(1).json(&["fork", "--guest", "probe", "--ram", "16MiB"])["children"]);
 
     cluster.crash(0);
     let data = cluster.directory(0).join("data");

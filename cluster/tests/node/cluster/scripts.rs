@@ -145,14 +145,14 @@ fn cut_export_fails_and_a_whole_one_is_recognized() {
 }
 
 #[test]
-fn cells_keep_their_positions_in_both_layouts() {
+fn cells_keep_their_positions() {
     let cluster = Cluster::new("layouts", 1, 1);
     cluster.template(0, "warm");
     let node = cluster.node(0);
 
     // In `row`, a star stands for any cell.
-    let check = |layout: &str, line: &str, heading: &str, row: &str| {
-        let said = CliOutput::of(command(node, line).env("FARFORK_LS_LAYOUT", layout).output().unwrap());
+    let check = |line: &str, heading: &str, row: &str| {
+        let said = run(node, line);
         let lines: Vec<Vec<&str>> =
             said.out.lines().map(|line| line.split("  ").map(str::trim).filter(|cell| !cell.is_empty()).collect()).collect();
         assert!(lines.len() >= 2 && lines[0].join("|") == heading, "{line}: {said:?}");
@@ -163,18 +163,15 @@ fn cells_keep_their_positions_in_both_layouts() {
     };
 
     let fork = "MACHINE|NODE|READY|ADDRESS|NAME|FIRST us|= SHELL+SEND+MAP+RESTORE+RUN|SHELL|VERIFIED";
-    check("", "fork warm --name box --label a=b --timings --verify", fork, "*|node-0|*|-|box|*|*|*|*");
+    check("fork warm --name box --label a=b --timings --verify", fork, "*|node-0|*|-|box|*|*|*|*");
 
     let current = "MACHINE|NAME|TEMPLATE|STATE|NODE|AGE|PORTS";
     let wide = format!("{current}|TENANT|PARENT|IMAGE|SETTLED|FIRST us|LABELS");
-    check("", "ls", current, "*|box|warm|running|node-0|*|-");
-    check("34b0956", "ls --wide", &wide, "*|box|warm|running|node-0|*|-|default|-|*|*|*|a=b");
-    check("34b0956", "ls", "MACHINE|NODE|IMAGE|PARENT|STATE|SETTLED|AGE|FIRST us", "*|node-0|*|-|running|*|*|*");
+    check("ls", current, "*|box|warm|running|node-0|*|-");
+    check("ls --wide", &wide, "*|box|warm|running|node-0|*|-|default|-|*|*|*|a=b");
 
-    let paused = node.json(&["pause", "box"]);
-    let holder = &paused["copies"][0].as_str().unwrap()[28..];
-    check("", "ls --paused", "MACHINE|NAME|TEMPLATE|STATE|ON NODES|AGE|LABELS", "*|box|warm|paused|node-0|*|a=b");
-    check("34b0956", "ls --paused", "MACHINE|AGE|ON NODES|LABELS", &format!("*|*|{holder}|a=b"));
+    node.json(&["pause", "box"]);
+    check("ls --paused", "MACHINE|NAME|TEMPLATE|STATE|ON NODES|AGE|LABELS", "*|box|warm|paused|node-0|*|a=b");
 }
 
 /// Reads the source, so that a new table, or one that is rarely printed, cannot be overlooked.

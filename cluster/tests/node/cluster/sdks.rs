@@ -181,7 +181,7 @@ fn real_python_wheel_runs_its_examples_and_mcp_works() {
     if !is_root() {
         return println!("SKIPPED: SDKs, which take namespaces");
     }
-    let template = ["py", "--rootfs", "python", "--memory", "192MiB", "--main", "python3 /usr/lib/farfork/main.py"];
+    let template = ["py", "--rootfs", "python", "--ram", "192MiB", "--main", "python3 /usr/lib/farfork/main.py"];
     let stage = Stage::with_node_flags(&["--guest-router"], &[&template]);
     let (pip, source) = (cached("python").join("bin/pip"), concat!(env!("CARGO_MANIFEST_DIR"), "/../python"));
     succeeds(stage.command(&pip).args(["wheel", "--no-index", "--no-build-isolation", source]));

@@ -100,7 +100,7 @@ fn real_cluster_that_stops_at_once_keeps_its_machines() {
 fn machine_on_a_silent_node_is_not_reported_as_gone() {
     let cluster = Cluster::with_fakes_suspected_after(10, "silent", 3, 1);
     let fork =
-        |host: usize| ids(&cluster.node(host).json(&["fork", "--guest", "probe", "--memory", "16MiB"])["children"]).remove(0);
+        |host: usize| ids(&cluster.node(host).json(&["fork", "--guest", "probe", "--ram", "16MiB"])["children"]).remove(0);
     let (reachable, hidden) = (fork(1), fork(2));
     cluster.signal(2, Signal::STOP);
     let node = cluster.node(0);
@@ -159,7 +159,7 @@ fn real_stop_keeps_a_writer_that_waits_for_its_disk_rate() {
     linux::provide(node, linux::BASE);
     node.json(&["volume", "create", "home", "--size", "64MiB"]);
     let mut fork = vec!["fork", "base", "-v", "home:/h", "--disk-rate", "64KiB"];
-    if node.cli(&["fork", "--guest", "probe", "--memory", "16MiB", "--cpu-limit", "0.05"]).code == Some(0) {
+    if node.cli(&["fork", "--guest", "probe", "--ram", "16MiB", "--cpu-limit", "0.05"]).code == Some(0) {
         fork.extend(["--cpu-limit", "0.5"]);
     } else {
         println!("SKIPPED: the CPU limit, which needs control groups");
@@ -184,7 +184,7 @@ fn real_full_store_and_corrupt_note_are_reported() {
     let mut cluster = Cluster::unstarted("losses", 2);
     cluster.node_args = ["--on-stop=preserve", "--preserve-timeout=30s"].map(str::to_owned).into();
     let mut cluster = cluster.joined(1);
-    let fork = |node: &Node| ids(&node.json(&["fork", "--guest", "probe", "--memory", "16MiB"])["children"]).remove(0);
+    let fork = |node: &Node| ids(&node.json(&["fork", "--guest", "probe", "--ram", "16MiB"])["children"]).remove(0);
     let has_ended =
         |node: &Node, cause: &str| node.cli(&["events", "--no-follow", "--type", "machine.ended"]).out.contains(cause);
 
@@ -213,7 +213,7 @@ fn real_full_store_and_corrupt_note_are_reported() {
 #[test]
 fn node_outside_a_cluster_reports_the_machines_that_it_cannot_preserve() {
     let mut node = Node::start_with("", &["--on-stop=preserve"]);
-    let id = ids(&node.json(&["fork", "--guest", "probe", "--memory", "16MiB"])["children"]).remove(0);
+    let id = ids(&node.json(&["fork", "--guest", "probe", "--ram", "16MiB"])["children"]).remove(0);
 
     node.signal(Signal::TERM);
     assert_eq!(node.wait().code(), Some(5));

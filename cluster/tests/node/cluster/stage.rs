@@ -324,7 +324,7 @@ impl Cluster {
     pub(crate) fn template(&self, host: usize, name: &str) {
         let node = self.node(host);
         let (tenant, name) = name.split_once('/').unwrap_or(("default", name));
-        let forked = node.json(&["fork", "--guest", "probe", "--memory", "16MiB", "--tenant", tenant]);
+        let forked = node.json(&["fork", "--guest", "probe", "--ram", "16MiB", "--tenant", tenant]);
         let image = forked["image"]["id"].as_str().unwrap().to_owned();
         node.json(&["image", "save", &image, name]);
         node.json(&["kill", forked["children"][0]["id"].as_str().unwrap()]);

@@ -38,7 +38,7 @@ fn template_on_two_other_nodes_is_listed_once() {
 #[test]
 fn lone_node_ignores_the_cluster_parameter() {
     let node = Node::start("");
-    let forked = node.json(&["fork", "--guest", "probe", "--memory", "16MiB"]);
+    let forked = node.json(&["fork", "--guest", "probe", "--ram", "16MiB"]);
     node.json(&["image", "save", forked["image"]["id"].as_str().unwrap(), "warm"]);
     let list = node.http("GET", "/v1/templates?cluster=true", b"").json();
     assert_eq!(list["templates"][0]["name"], "warm", "{list}");

@@ -34,7 +34,7 @@ fn tenant<'a>(cluster: &'a Cluster, name: &str, host: usize) -> (User<'a>, Strin
     let (user, added) =
         (User::on(cluster, host), cluster.node(0).json(&["user", "add", name, "--level", "admin", "--tenant", name]));
     user.context("c", &added, port(cluster, host));
-    let forked = user.json(&["fork", "--guest", "probe", "--memory", "64MiB"]);
+    let forked = user.json(&["fork", "--guest", "probe", "--ram", "64MiB"]);
     user.json(&["image", "save", forked["image"]["id"].as_str().unwrap(), "warm"]);
     user.json(&["kill", "--all"]);
     (user, added["token"].as_str().unwrap().to_owned())
@@ -110,8 +110,7 @@ fn quotas_hold_under_a_hundred_concurrent_forks_at_three_nodes() {
     let cluster = with_https("quotas", &["--suspect-after=30s"]);
     let ((ann, _), (ben, _), node) = (tenant(&cluster, "a", 0), tenant(&cluster, "b", 1), cluster.node(0));
     assert_eq!(ann.refused(&["quota", "set", "a", "--machines", "1000"]), "FORBIDDEN");
-    let limits =
-        [("--machines", "30", "machines", 30), ("--memory", "1280MiB", "memory_bytes", 20), ("--vcpus", "7", "vcpus", 7)];
+    let limits = [("--machines", "30", "machines", 30), ("--ram", "1280MiB", "memory_bytes", 20), ("--vcpus", "7", "vcpus", 7)];
     for (flag, value, name, most) in limits {
         node.json(&["quota", "set", "a", flag, value]);
         let responses: Vec<_> = std::thread::scope(|scope| {
@@ -153,7 +152,7 @@ fn quotas_hold_under_a_hundred_concurrent_forks_at_three_nodes() {
         .scan(5, |sum, kind| Some(*sum + change(kind)).inspect(|new| *sum = *new))
         .max();
     assert!(matches!(peak, Some(6 | 7)), "{peak:?}");
-    node.json(&["quota", "set", "a", "--memory", "1MiB"]);
+    node.json(&["quota", "set", "a", "--ram", "1MiB"]);
     let said = ann.cli(&["run", "warm", "-n", "1", "--retries", "0", "--", "true"]);
     assert!(said.code == Some(5) && said.out.contains("`memory_bytes`"), "{said:?}");
     node.json(&["quota", "rm", "a"]);

@@ -154,8 +154,8 @@ fn users_are_limited_by_tenant_and_level() {
 
     // Fork one machine as Ann and one through the local socket. Users see only their tenant's machines; an admin of all tenants
     // sees both, from any node.
-    let hers = ann.json(&["fork", "--guest", "probe", "--memory", "16MiB"]);
-    let hosts = node.json(&["fork", "--guest", "probe", "--memory", "16MiB"]);
+    let hers = ann.json(&["fork", "--guest", "probe", "--ram", "16MiB"]);
+    let hosts = node.json(&["fork", "--guest", "probe", "--ram", "16MiB"]);
     let (her_machine, hosts_machine) = (machine(&hers), machine(&hosts));
     let listed = |user: &User<'_>| user.json(&["ls"])["machines"].as_array().unwrap().len();
     assert_eq!((listed(&ann), listed(&ben), listed(&root)), (1, 1, 2));
@@ -212,7 +212,7 @@ fn machines_and_templates_keep_their_tenant_on_every_node() {
         there.context("c", &lead, port(&cluster, 1));
         assert_eq!(there.refused(&["fork", "warm"]), "UNKNOWN_TEMPLATE");
         assert_eq!(there.refused(&["fork", "default/warm"]), "UNKNOWN_TEMPLATE");
-        let forked = here.json(&["fork", "--guest", "probe", "--memory", "16MiB"]);
+        let forked = here.json(&["fork", "--guest", "probe", "--ram", "16MiB"]);
         let image = forked["image"]["id"].as_str().unwrap();
         here.json(&["image", "save", image, "warm"]);
         let names = |user: &User<'_>| user.json(&["template", "ls"])["templates"].to_string();

@@ -4,6 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use bytes::Bytes;
+use control::state::format::NEWEST;
 use identity::{Identity, Role, Root, Trust};
 use membership::carrier::ALPN_RAFT;
 use membership::forward::ALPN_API;
@@ -16,7 +17,7 @@ use types::NodeId;
 use uuid::Uuid;
 
 use super::stage::Cluster;
-use crate::support::{DEADLINE, eventually};
+use crate::support::DEADLINE;
 
 fn block_on<T>(work: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work)
@@ -47,13 +48,16 @@ fn join_request_of_another_version_is_rejected_with_the_reason() {
         assert!(refusal.contains(why) && refusal.contains("same version"), "{refusal}");
     }
 
-    // An older release gets as far as its token, until enough changes have started the removal of idempotency keys.
-    let released = [&[1, 0, 1, b'n'][..], &[7; 32][..]].concat();
-    assert!(refusal_of(&released).contains("token is invalid"));
-    for _ in 0..128 {
-        assert_eq!(cluster.node(0).http("POST", "/v1/records", br#"{"changes":[{"key":"absent"}]}"#).status, 200);
+    // A request to join with a wrong secret, followed by the log format of its sender.
+    let join_with = |format: &[u8]| refusal_of(&[&[1, 0, 1, b'n'][..], &[7; 32][..], format].concat());
+    assert!(join_with(&[NEWEST]).contains("token is invalid"));
+    for other in [&[][..], &[NEWEST - 1], &[NEWEST + 1]] {
+        let refusal = join_with(other);
+        assert!(
+            refusal.contains(&format!("the cluster has log format {NEWEST}")) && refusal.contains("stop all nodes"),
+            "{refusal}"
+        );
     }
-    eventually("the older release is refused", || refusal_of(&released).contains("log format 7"));
 
     // The refused requests have not used up the join token.
     assert_eq!(cluster.offline(1, &["cluster", "join", &token]).code, Some(0));

@@ -17,7 +17,7 @@ fn page_bytes(node: &Node, kind: &str) -> u64 {
 
 /// Creates an image for a tenant and returns its digest. All such images have identical work pages.
 fn warm_of(node: &Node, tenant: &str) -> String {
-    let forked = node.json(&["fork", "--guest", "probe", "--memory", "16MiB", "--tenant", tenant]);
+    let forked = node.json(&["fork", "--guest", "probe", "--ram", "16MiB", "--tenant", tenant]);
     let image = forked["image"]["id"].as_str().unwrap();
     node.json(&["image", "digest", image])["digest"].as_str().unwrap().to_owned()
 }

@@ -16,7 +16,7 @@ fn refused(said: &CliOutput, code: &str, words: &[&str]) {
 }
 
 fn build(node: &Node, name: &str, more: &[&str]) -> CliOutput {
-    node.cli(&[&["template", "build", name, "--memory", "64MiB", "--output", "json"], more].concat())
+    node.cli(&[&["template", "build", name, "--ram", "64MiB", "--output", "json"], more].concat())
 }
 
 #[test]

@@ -14,13 +14,13 @@ use crate::cluster::stage::Cluster;
 use crate::support::{CliOutput, Node};
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guide/combinations.md");
-const TEMPLATE: Shared = Shared { name: "two", arguments: &["--rootfs", "base", "--memory", "96MiB", "--vcpus", "2"] };
+const TEMPLATE: Shared = Shared { name: "two", arguments: &["--rootfs", "base", "--ram", "96MiB", "--vcpus", "2"] };
 /// Two addresses of the third host, which stands in for the internet. All names resolve to the first.
 const ALLOWED: &str = "203.0.113.1";
 const FORBIDDEN: &str = "203.0.113.2";
 const SECRET: &str = "sk-4f1c9a";
 const SETTINGS: &str = "--on node-1 --volume set:/ro:ro --volume set:/cow:cow --network --allow api.test,203.0.113.1 \
-    --limit 80MiB --cpu-limit 2 --disk-rate 1GiB --network-rate 1GiB --label owner=ci --lifetime 10h --publish 8080:80";
+    --memory-limit 80MiB --cpu-limit 2 --disk-rate 1GiB --network-rate 1GiB --label owner=ci --lifetime 10h --publish 8080:80";
 
 /// Applies an operation to a machine. Returns the machine that continues from it, or the refusal.
 type Operation = fn(&mut Stage, &str) -> Result<String, CliOutput>;
@@ -32,7 +32,7 @@ const OPERATIONS: [(&str, Operation); 9] = [
     ("remote branch", |stage, id| stage.child(&["branch", id, "--on", "node-0"])),
     ("pause", |stage, id| stage.run(&["pause", id]).and_then(|_| stage.same(id, &["resume", id, "--on", "node-0"]))),
     ("rollback", |stage, id| stage.run(&["checkpoint", id]).and_then(|_| stage.same(id, &["rollback", id]))),
-    ("move", |stage, id| stage.same(id, &["move", id, "--to", "node-0"])),
+    ("move", |stage, id| stage.same(id, &["move", id, "--on", "node-0"])),
     ("adopt", adopt),
     ("snapshot", snapshot),
     ("merge", merge),
@@ -128,7 +128,8 @@ fn check_page(table: &str) {
 
 /// Adopts a branch on another node whose command has lifted every restriction.
 fn adopt(stage: &mut Stage, id: &str) -> Result<String, CliOutput> {
-    let lifted = "--on node-0 --network --allow 0.0.0.0/0 --limit 96MiB --cpu-limit 4 --disk-rate 2GiB --network-rate 2GiB";
+    let lifted =
+        "--on node-0 --network --allow 0.0.0.0/0 --memory-limit 96MiB --cpu-limit 4 --disk-rate 2GiB --network-rate 2GiB";
     let child = stage.child(&["branch", id].into_iter().chain(lifted.split(' ')).collect::<Vec<_>>()).unwrap();
     sh(stage.node(), &child, &format!("wget -qO /tmp/of-child {FORBIDDEN}"));
     stage.run(&["adopt", &child, "--as", id])?;

@@ -28,7 +28,7 @@ fn real_outside_connections_end_at_once_in_a_branch_and_after_a_move_or_a_resume
         assert_only_outside_has_ended(&guest, &format!("{uplink:?}: resume"));
 
         guest.run(&connect);
-        node.json(&["move", &guest.id, "--to", &format!("node-{}", 1 - host)]);
+        node.json(&["move", &guest.id, "--on", &format!("node-{}", 1 - host)]);
         assert_only_outside_has_ended(&guest, &format!("{uplink:?}: move"));
         guest.assert_reaches("any.test", "after the move");
         guest.kill();

@@ -50,8 +50,7 @@ fn registry_image_is_pulled_and_runs() {
     let config = json!({ "Env": ["PATH=/bin"], "Cmd": ["sh", "-c", "echo hello > /tmp/seen; exec sleep 1000"] });
     let registry = Registry::start(&layout(&image(work.path(), &config)), |_| Reply::Served);
     let image = format!("docker://{}/team/web:1", registry.address());
-    let built =
-        node.cli(&["template", "build", "web", "--rootfs", &image, "--ready", "test -s /tmp/seen", "--memory", "64MiB"]);
+    let built = node.cli(&["template", "build", "web", "--rootfs", &image, "--ready", "test -s /tmp/seen", "--ram", "64MiB"]);
     assert_eq!(built.code, Some(0), "{built:?}");
     let forked = node.json(&["fork", "web"]);
     assert_eq!(sh(&node, &ids(&forked["children"])[0], "cat /tmp/seen; pidof sleep >/dev/null && echo runs"), "hello\nruns");
@@ -72,7 +71,7 @@ fn template_runs_the_image_entrypoint() {
     });
     let image = image(work.path(), &config);
     let image = image.to_str().unwrap();
-    let built = node.cli(&["template", "build", "web", "--rootfs", image, "--ready", "test -s /tmp/seen", "--memory", "64MiB"]);
+    let built = node.cli(&["template", "build", "web", "--rootfs", image, "--ready", "test -s /tmp/seen", "--ram", "64MiB"]);
     assert_eq!(built.code, Some(0), "{built:?}");
     let forked = node.json(&["fork", "web"]);
     let machine = &ids(&forked["children"])[0];
@@ -82,7 +81,7 @@ fn template_runs_the_image_entrypoint() {
         "! test -e /tmp/seen && mkdir /new && dd if=/bin/busybox of=/new/file conv=fsync && ! dmesg | grep 'EXT4-fs error'";
     // On the largest disk, most block groups are uninitialized. The warm-up checks that Linux can write to that file system.
     let built =
-        node.cli(&["template", "build", "own", "--rootfs", image, "--warm", warm, "--memory", "64MiB", "--disk", "256GiB"]);
+        node.cli(&["template", "build", "own", "--rootfs", image, "--warm", warm, "--ram", "64MiB", "--disk", "256GiB"]);
     assert_eq!(built.code, Some(0), "{built:?}");
 }
 
@@ -155,7 +154,7 @@ fn missing_entrypoint_builds_an_idle_template() {
     let work = tempfile::tempdir().unwrap();
     let image = image(work.path(), &json!({ "Env": ["PATH=/bin"], "Cmd": ["/none"] }));
     let build = |more: &[&str]| {
-        node.cli(&[&["template", "build", "--rootfs", image.to_str().unwrap(), "--memory", "64MiB"], more].concat())
+        node.cli(&[&["template", "build", "--rootfs", image.to_str().unwrap(), "--ram", "64MiB"], more].concat())
     };
     let built = build(&["files"]);
     assert_eq!(built.code, Some(0), "{built:?}");
@@ -169,21 +168,21 @@ fn missing_entrypoint_builds_an_idle_template() {
 fn token_in_the_image_environment_fails_the_build() {
     let (node, work) = (node(&[]), tempfile::tempdir().unwrap());
     let image = image(work.path(), &json!({ "Env": ["PATH=/bin", "HF_TOKEN=hf_value"], "Cmd": ["true"] }));
-    let said = node.cli(&["template", "build", "t", "--rootfs", image.to_str().unwrap(), "--memory", "64MiB"]);
+    let said = node.cli(&["template", "build", "t", "--rootfs", image.to_str().unwrap(), "--ram", "64MiB"]);
     assert!(said.code == Some(4) && said.err.contains("HF_TOKEN") && !said.err.contains("hf_value"), "{said:?}");
 }
 
 #[test]
 fn failing_server_aborts_the_ready_wait_with_its_output() {
     let warm = ["--warm", "echo cannot bind >&2; exit 7", "--ready", "echo refused; false"];
-    let said = node(&[]).cli(&[&["template", "build", "t", "--memory", "64MiB"], &warm[..]].concat());
+    let said = node(&[]).cli(&[&["template", "build", "t", "--ram", "64MiB"], &warm[..]].concat());
     assert!(["refused", "status 7", "cannot bind"].iter().all(|words| said.err.contains(words)), "{said:?}");
 }
 
 #[test]
 fn root_file_system_fills_the_disk_and_contains_tmp() {
     let node = node(&[]);
-    node.json(&["template", "build", "large", "--memory", "64MiB", "--disk", "512MiB"]);
+    node.json(&["template", "build", "large", "--ram", "64MiB", "--disk", "512MiB"]);
     let machine = &ids(&node.json(&["fork", "large"])["children"])[0];
     let free: u64 = sh(&node, machine, "df -m / | awk 'NR == 2 { print $4 }'").parse().unwrap();
     assert!(free > 450, "{free} MiB");
@@ -209,7 +208,7 @@ fn odd_links_and_full_scratch_directories_leave_a_machine_usable() {
     }
     fs::write(layout.join("links.tar"), layer.into_inner().unwrap()).unwrap();
     fs::write(layout.join("manifest.json"), r#"[{"Config":"config.json","Layers":["layer.tar","links.tar"]}]"#).unwrap();
-    node.json(&["template", "build", "odd", "--rootfs", layout.to_str().unwrap(), "--memory", "96MiB"]);
+    node.json(&["template", "build", "odd", "--rootfs", layout.to_str().unwrap(), "--ram", "96MiB"]);
     let machine = &ids(&node.json(&["fork", "odd"])["children"])[0];
     let filled = sh(
         &node,

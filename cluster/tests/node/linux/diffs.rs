@@ -246,7 +246,7 @@ fn real_cow_volumes_are_merged_and_other_volumes_are_named() {
     sh(node, &parent, "rm -r /repo/d");
     node.json(&["pause", &parent]);
     node.json(&["resume", &parent]);
-    node.json(&["move", &child, "--to", "node-0"]);
+    node.json(&["move", &child, "--on", "node-0"]);
     assert_eq!(merge(node, &parent, &child, &["--path", "/repo/d"]), ["removed /repo/d", "removed /repo/d/new"]);
 }
 

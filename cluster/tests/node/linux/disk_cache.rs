@@ -8,7 +8,7 @@ const MIB: u64 = 1 << 20;
 const WRITE: &str = "head -c 131071 /dev/urandom >/seed; for _ in $(seq 256); do cat /seed; done >/data; md5sum </data >/sum; \
                      sync; echo 1 >/proc/sys/vm/drop_caches";
 const WITH_FILE: Shared =
-    Shared { name: "with-file", arguments: &["--rootfs", "base", "--memory", "256MiB", "--disk", "128MiB", "--warm", WRITE] };
+    Shared { name: "with-file", arguments: &["--rootfs", "base", "--ram", "256MiB", "--disk", "128MiB", "--warm", WRITE] };
 const SUM: &str = "md5sum </data";
 
 fn private_bytes(node: &Node, machine: &str) -> u64 {

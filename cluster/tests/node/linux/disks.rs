@@ -172,7 +172,7 @@ fn real_full_host_disk_gives_an_io_error_and_harms_no_other_machine() {
 fn real_largest_disk_is_sparse_and_keeps_its_last_bytes() {
     const LAST_MIB: u32 = (256 << 10) - 1;
     let node = node(&[]);
-    node.json(&["template", "build", "huge", "--memory", "256MiB", "--disk", "256GiB"]);
+    node.json(&["template", "build", "huge", "--ram", "256MiB", "--disk", "256GiB"]);
     let machine = only_child(&node.json(&["fork", "huge"]));
     let free_mib: u64 = sh(&node, &machine, "df -m / | awk 'NR == 2 { print $4 }'").parse().unwrap();
     assert!(free_mib > 240 << 10, "{free_mib} MiB");

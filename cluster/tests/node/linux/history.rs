@@ -85,7 +85,7 @@ fn real_history_follows_a_machine_through_rollbacks_nodes_and_restarts() {
     let later = branch(first, &id);
     assert_eq!(changes(&first.json(&["merge", &two, "--into", &later])), [""; 0], "an ancestor has nothing to add");
     first.json(&["kill", &later]);
-    first.json(&["move", &child, "--to", "node-2"]);
+    first.json(&["move", &child, "--on", "node-2"]);
     first.json(&["pause", &child]);
     assert_eq!(kinds(second, &child), "fork checkpoint checkpoint rollback branch move");
     first.json(&["resume", &child, "--on", "node-1"]);
@@ -182,7 +182,7 @@ fn real_moved_machine_runs_in_one_place_and_outlives_its_drained_node() {
     // A destination that hangs gets the request only after the source has given up. The listing opens the connection.
     assert_eq!(node.machines(), [id.as_str()]);
     cluster.signal(2, Signal::STOP);
-    assert_eq!(node.cli(&["move", &id, "--to", "node-2", "--output", "json"]).error_code(), "NO_ANSWER");
+    assert_eq!(node.cli(&["move", &id, "--on", "node-2", "--output", "json"]).error_code(), "NO_ANSWER");
     assert_counts(node, &id);
     cluster.signal(2, Signal::CONT);
     cluster.wait_for_nodes(3, 3);
@@ -194,7 +194,7 @@ fn real_moved_machine_runs_in_one_place_and_outlives_its_drained_node() {
         let _taken = cluster.run_on(1, || TcpListener::bind("127.0.0.1:8080").unwrap());
         let starts = || node.json(&["usage"])["rows"][0]["starts"].as_u64().unwrap();
         let before = starts();
-        assert!(node.cli(&["move", &pinned, "--to", "node-1"]).err.contains("8080"));
+        assert!(node.cli(&["move", &pinned, "--on", "node-1"]).err.contains("8080"));
         assert_eq!((starts(), sh(node, &pinned, "echo runs").as_str()), (before, "runs"));
         node.json(&["kill", &pinned]);
     } else {
@@ -202,7 +202,7 @@ fn real_moved_machine_runs_in_one_place_and_outlives_its_drained_node() {
     }
 
     for host in [1, 2, 0, 1] {
-        cluster.node(2).json(&["move", &id, "--to", &format!("node-{host}")]);
+        cluster.node(2).json(&["move", &id, "--on", &format!("node-{host}")]);
         assert_counts(node, &id);
         assert_eq!(host_of(&cluster, &id), host);
     }
@@ -277,7 +277,7 @@ fn real_effects_are_recorded_and_one_branch_wins_each_claim() {
     let rolled_back = node.json(&["rollback", &parent]);
     assert_eq!(rolled_back["effects"], json!([effect(&parent, 2), effect(winner, 1)]));
     assert_eq!(rolled_back["claims"], json!([seen]));
-    node.json(&["move", &parent, "--to", "node-1"]);
+    node.json(&["move", &parent, "--on", "node-1"]);
     assert_eq!(sh(node, &parent, mail), "ok");
     assert_eq!(node.json(&["log", &parent])["effects"], json!([effect(&parent, 4), effect(winner, 1)]));
 

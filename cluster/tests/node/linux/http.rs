@@ -192,10 +192,10 @@ fn real_stored_bytes_and_builds_have_quotas_and_events() {
     assert!(kinds.join(" ").ends_with(expected), "{events}");
 
     // Another size is booted, which is one build and one more machine.
-    let larger = ["fork", BASE.name, "--memory", "96MiB"];
+    let larger = ["fork", BASE.name, "--ram", "96MiB"];
     refusal(&larger, "`machines`");
-    node.json(&["quota", "set", "default", "--machines", "3", "--memory", "200MiB"]);
-    refusal(&["fork", BASE.name, "--memory", "1GiB"], "`memory_bytes`");
-    node.json(&["quota", "set", "default", "--memory", "1GiB"]);
+    node.json(&["quota", "set", "default", "--machines", "3", "--ram", "200MiB"]);
+    refusal(&["fork", BASE.name, "--ram", "1GiB"], "`memory_bytes`");
+    node.json(&["quota", "set", "default", "--ram", "1GiB"]);
     node.json(&larger);
 }

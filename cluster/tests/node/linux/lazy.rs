@@ -310,7 +310,7 @@ fn real_later_branches_of_one_machine_take_only_what_has_changed_since() {
         sizes.iter().filter(|[wire, own, all_layers]| wire * 6 < whole && own * 2 < whole && *all_layers < whole + 3 * own);
     assert!(small.count() >= 5, "{whole} bytes at first, and then {sizes:?}");
     // A pause or a move gives the machine another image, to which its earlier branches are not related.
-    for steps in [&[&["pause"][..], &["resume", "--on", "node-0"]], &[&["move", "--to", "node-1"], &["move", "--to", "node-0"]]]
+    for steps in [&[&["pause"][..], &["resume", "--on", "node-0"]], &[&["move", "--on", "node-1"], &["move", "--on", "node-0"]]]
     {
         steps.iter().for_each(|step| drop(node.json(&[*step, &[parent.as_str()]].concat())));
         branch(&parent, "head -c 70000 /dev/urandom >/dev/shm/0");

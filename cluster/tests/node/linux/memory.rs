@@ -10,7 +10,7 @@ use crate::cluster::stage::Cluster;
 use crate::support::Node;
 
 const MIB: u64 = 1 << 20;
-pub(super) const ROOMY: Shared = Shared { name: "roomy", arguments: &["--rootfs", "base", "--memory", "256MiB"] };
+pub(super) const ROOMY: Shared = Shared { name: "roomy", arguments: &["--rootfs", "base", "--ram", "256MiB"] };
 const SUM: &str = "md5sum </dev/shm/data";
 
 fn usage(node: &Node, machine: &str) -> Value {
@@ -100,8 +100,8 @@ fn real_node_refuses_a_move_that_exceeds_its_memory() {
     provide(node, ROOMY);
     let [small, large] = [(); 2].map(|()| only_child(&node.json(&["fork", ROOMY.name, "--on", "node-0"])));
     sh(node, &large, "yes | head -c 65536 >/tmp/y; cat $(yes /tmp/y | head -n 1600) >/dev/shm/data");
-    assert_eq!(node.cli(&["move", &large, "--to", "node-1", "--output", "json"]).error_code(), "EXHAUSTED");
-    node.json(&["move", &small, "--to", "node-1"]);
+    assert_eq!(node.cli(&["move", &large, "--on", "node-1", "--output", "json"]).error_code(), "EXHAUSTED");
+    node.json(&["move", &small, "--on", "node-1"]);
     assert_eq!([&small, &large].map(|machine| sh(node, machine, "ls /dev/shm")), ["", "data"]);
 }
 
@@ -122,7 +122,7 @@ fn real_cluster_pages_out_before_it_refuses_a_machine() {
     in_time("the cluster counts what the busy machine has written", || {
         sh(node, &idle, write).is_empty() && in_use_bytes() > 100 * MIB
     });
-    let large = only_child(&node.json(&["fork", ROOMY.name, "--limit", "160MiB", "--wait", "60s"]));
+    let large = only_child(&node.json(&["fork", ROOMY.name, "--memory-limit", "160MiB", "--wait", "60s"]));
     sh(node, &large, write);
     in_time("the idle machine is paged out", || usage(node, &idle)["paged_out_bytes"].as_u64() > Some(0));
     assert_eq!(node.machines().len(), 2);

@@ -62,14 +62,14 @@ pub(super) struct Shared {
 }
 
 /// A minimal busybox guest.
-pub(super) const BASE: Shared = Shared { name: "base", arguments: &["--rootfs", "base", "--memory", "64MiB"] };
+pub(super) const BASE: Shared = Shared { name: "base", arguments: &["--rootfs", "base", "--ram", "64MiB"] };
 /// Python with imported modules and a dataset in memory. The root is read-only, so the disk never changes.
 pub(super) const PYTHON: Shared = Shared {
     name: "py",
     arguments: &[
         "--rootfs",
         "python",
-        "--memory",
+        "--ram",
         "192MiB",
         "--warm",
         "cat /usr/bin/python3.11 /usr/lib/x86_64-linux-gnu/libcrypto.so.3 > /dev/shm/data && \

@@ -17,7 +17,7 @@ pub(super) const NET: Shared = Shared {
     arguments: &[
         "--rootfs",
         "base",
-        "--memory",
+        "--ram",
         "64MiB",
         "--network",
         "--warm",

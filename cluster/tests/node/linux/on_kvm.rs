@@ -33,7 +33,7 @@ fn a_linux_guest_forks_and_branches_on_kvm() {
 fn a_template_with_the_portable_cpu_moves_from_kvm_to_the_software_cpu() {
     vm::harness::needs_kvm();
     let node = Node::start_in(tempfile::tempdir().unwrap(), &["--cpu=kvm"]);
-    let built = node.cli(&["template", "build", "portable", "--memory", "64MiB", "--cpu-model", "x86-64-v2"]);
+    let built = node.cli(&["template", "build", "portable", "--ram", "64MiB", "--cpu-model", "x86-64-v2"]);
     if let Err(error) = vm::Host::open().unwrap().portable() {
         assert!(
             built.code != Some(0) && built.err.contains(&error.to_string()) && built.err.contains("--cpu soft"),
@@ -60,7 +60,7 @@ fn a_guest_with_two_vcpus_uses_paravirtual_spinlocks_and_the_deadline_timer() {
     }
 
     let node = Node::start_in(tempfile::tempdir().unwrap(), &["--cpu=kvm"]);
-    node.json(&["template", "build", "two", "--memory", "128MiB", "--vcpus", "2"]);
+    node.json(&["template", "build", "two", "--ram", "128MiB", "--vcpus", "2"]);
     let child = ids(&node.json(&["fork", "two"])["children"]).remove(0);
     let log = sh(&node, &child, "dmesg");
     assert!(log.contains("PV spinlocks enabled") && log.contains("TSC deadline timer available"), "{log}");

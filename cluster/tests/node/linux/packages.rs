@@ -106,7 +106,7 @@ fn real_apt_and_curl_work_through_the_router() {
     let Some(mut world) = World::new("apt", &[Uplink::UnprivilegedRouter]) else { return };
     publish(&world, DEBIAN_PACKAGE);
     world.start("");
-    let machine = fork(&world, "debian", &["--rootfs", stock_debian().to_str().unwrap(), "--memory", "256MiB"]);
+    let machine = fork(&world, "debian", &["--rootfs", stock_debian().to_str().unwrap(), "--ram", "256MiB"]);
 
     let install =
         "set -e; rm -rf /etc/apt/sources.list.d/*; echo 'deb [trusted=yes] http://packages.test ./' >/etc/apt/sources.list
@@ -125,7 +125,7 @@ fn real_pip_git_and_npm_work_through_the_router() {
     let node = world.node();
 
     let sandbox = guests().join("sandbox.tar").canonicalize().expect("run `make sandboxes` first");
-    let machine = fork(&world, "with-pip", &["--rootfs", sandbox.to_str().unwrap(), "--memory", "512MiB", "--disk", "1GiB"]);
+    let machine = fork(&world, "with-pip", &["--rootfs", sandbox.to_str().unwrap(), "--ram", "512MiB", "--disk", "1GiB"]);
     let pip = "pip install --disable-pip-version-check --trusted-host packages.test --index-url http://packages.test/simple \
         --target /tmp/site greeting >&2 && python3 /tmp/site/greeting.py";
     assert_eq!(sh(node, &machine, pip), "installed");
@@ -135,7 +135,7 @@ fn real_pip_git_and_npm_work_through_the_router() {
     );
 
     let machine =
-        fork(&world, "with-npm", &["--rootfs", stock_debian().to_str().unwrap(), "--memory", "512MiB", "--disk", "1GiB"]);
+        fork(&world, "with-npm", &["--rootfs", stock_debian().to_str().unwrap(), "--ram", "512MiB", "--disk", "1GiB"]);
     let npm = "set -e; mkdir /npm /app; curl -fsS http://packages.test/npm.tar | tar -xC /npm; cd /app
         node /npm/bin/npm-cli.js install --no-audit --no-update-notifier --registry http://packages.test/registry/ greeting >&2
         node node_modules/greeting";

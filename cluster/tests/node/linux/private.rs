@@ -80,7 +80,7 @@ fn real_connected_machines_stay_on_one_node() {
     let second = fork("--join team");
     assert_eq!(member_field(node, "team", "node"), [node_ids[1].clone(), node_ids[1].clone()]);
     assert_eq!(refusal(node, "fork base --join team --on node-0"), "NETWORK_ELSEWHERE");
-    assert_eq!(refusal(node, &format!("move {first} --to node-0")), "NETWORK_ELSEWHERE");
+    assert_eq!(refusal(node, &format!("move {first} --on node-0")), "NETWORK_ELSEWHERE");
     assert_eq!(refusal(node, "network rm team"), "NETWORK_IN_USE");
 
     run(node, "node cordon node-1");
@@ -96,7 +96,7 @@ fn real_connected_machines_stay_on_one_node() {
     // The only running member may move, and the others follow it when they resume.
     let addresses = member_field(node, "team", "address");
     node.json(&["pause", &second]);
-    node.json(&["move", &first, "--to", "node-0"]);
+    node.json(&["move", &first, "--on", "node-0"]);
     assert_eq!(refusal(node, &format!("resume {second} --on node-1")), "NETWORK_ELSEWHERE");
     node.json(&["resume", &second]);
     assert_eq!(member_field(node, "team", "node"), [node_ids[0].clone(), node_ids[0].clone()]);

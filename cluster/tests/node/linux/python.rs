@@ -75,7 +75,7 @@ assert numpy.allclose(numpy.linalg.inv(c) @ c, numpy.eye(40), atol=1e-8)
 fn pass_pythons_own_tests() {
     let node = node(&[]);
     let rootfs = guests().join("python-tests.ext4");
-    let built = node.cli(&["template", "build", "tests", "--rootfs", rootfs.to_str().unwrap(), "--memory", "768MiB"]);
+    let built = node.cli(&["template", "build", "tests", "--rootfs", rootfs.to_str().unwrap(), "--ram", "768MiB"]);
     assert_eq!(built.code, Some(0), "{built:?}");
     let forked = node.json(&["fork", "tests"]);
     let machine = &crate::support::ids(&forked["children"])[0];

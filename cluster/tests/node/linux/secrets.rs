@@ -18,7 +18,7 @@ const EAGER: Shared = Shared {
     arguments: &[
         "--rootfs",
         "base",
-        "--memory",
+        "--ram",
         "64MiB",
         "--warm",
         "name=/proc/sys/kernel/hostname; read old <$name; \
@@ -128,7 +128,7 @@ fn assert_secrets_reach_only_their_hosts(uplink: Uplink) {
     BufReader::new(server.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap();
     let node = cluster.node(0);
     let rootfs = stock_debian();
-    provide_with(node, DEBIAN, &["--rootfs", rootfs.to_str().unwrap(), "--memory", "256MiB"]);
+    provide_with(node, DEBIAN, &["--rootfs", rootfs.to_str().unwrap(), "--ram", "256MiB"]);
 
     let file = files.path().join("value");
     let set = |name: &str, value: &str, more: &[&str]| {

@@ -15,7 +15,7 @@ use crate::support::Node;
 /// Has a program that logs the time as long as it runs.
 const TICKING: Shared = Shared {
     name: "ticking",
-    arguments: &["--rootfs", "base", "--memory", "64MiB", "--warm", "(while sleep 0.1; do date +%s; done > /tmp/ticks 2>&1 &)"],
+    arguments: &["--rootfs", "base", "--ram", "64MiB", "--warm", "(while sleep 0.1; do date +%s; done > /tmp/ticks 2>&1 &)"],
 };
 
 fn unix_time() -> f64 {
@@ -132,7 +132,7 @@ fn a_template_with_a_fork_hook_has_no_spare_children() {
 fn a_spare_child_that_takes_much_memory_is_not_kept() {
     let node = node(&[]);
     let shell = r#"rm /bin/sh && printf '#!/bin/ash\n[ "$2" = echo ] && dd if=/dev/zero of=/tmp/a bs=1M count=40\nexec /bin/ash "$@"' > /bin/sh && chmod +x /bin/sh"#;
-    node.json(&["template", "build", BASE.name, "--rootfs", "base", "--memory", "128MiB", "--warm", shell]);
+    node.json(&["template", "build", BASE.name, "--rootfs", "base", "--ram", "128MiB", "--warm", shell]);
     let child = fork(&node, BASE, 2).remove(0);
     node.cli(&["exec", &child, "--", "/bin/sh", "-c", "echo"]);
     assert_eq!(sh(&node, &child, "stat -c %s /tmp/a"), (40 << 20).to_string());
@@ -146,8 +146,8 @@ fn spare_children_fit_their_fork_are_replaced_when_lost_and_end_with_the_templat
     provide(&node, BASE);
     take_spare(&node, BASE, &[], Duration::ZERO);
     std::thread::sleep(Duration::from_millis(500));
-    assert!(fork_one(&node, BASE, &["--limit", "16MiB"]).1 < 0.01, "a spare child has another memory limit");
-    take_spare(&node, BASE, &["--limit", "16MiB"], Duration::ZERO);
+    assert!(fork_one(&node, BASE, &["--memory-limit", "16MiB"]).1 < 0.01, "a spare child has another memory limit");
+    take_spare(&node, BASE, &["--memory-limit", "16MiB"], Duration::ZERO);
     node.json(&["kill", "--all"]);
 
     std::thread::sleep(Duration::from_millis(500));
@@ -157,7 +157,7 @@ fn spare_children_fit_their_fork_are_replaced_when_lost_and_end_with_the_templat
     for pid in lost {
         rustix::process::kill_process(Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap_or_default();
     }
-    let (child, _) = fork_one(&node, BASE, &["--limit", "16MiB"]);
+    let (child, _) = fork_one(&node, BASE, &["--memory-limit", "16MiB"]);
     assert_eq!(sh(&node, id(&child), "echo alive"), "alive");
 
     take_spare(&node, BASE, &[], Duration::ZERO);
@@ -217,7 +217,7 @@ farfork.on_fork(lambda seed: errors.append(socket.socket().connect_ex(('169.254.
 
     let warm = format!("cat > /usr/lib/farfork/hook.py <<'END'\n{HOOK}\nEND");
     let main = "--main=python3 /usr/lib/farfork/main.py hook";
-    node.json(&["template", "build", "hooked", "--rootfs=python", "--memory=128MiB", "--warm", &warm, main]);
+    node.json(&["template", "build", "hooked", "--rootfs=python", "--ram=128MiB", "--warm", &warm, main]);
     for _ in 0..4 {
         let child = node.json(&["fork", "hooked", "--network"])["children"][0].take();
         assert_eq!(node.cli(&["eval", id(&child), "__import__('hook').errors"]).out.trim(), "[0]");

@@ -164,7 +164,7 @@ fn assert_kernel_features(node: &Node, machine: &str) {
 fn real_node_js_forks_get_distinct_random_numbers() {
     let (node, work) = (node(&[]), tempfile::tempdir().unwrap());
     let image = image(work.path());
-    let main = ["--memory", "256MiB", "--main", "node /usr/lib/farfork/main.js crypto"];
+    let main = ["--ram", "256MiB", "--main", "node /usr/lib/farfork/main.js crypto"];
     node.json(&[&["template", "build", "js", "--rootfs", image.to_str().unwrap()], &main[..]].concat());
     let draw = "(async () => [Math.random(), crypto.randomUUID(), crypto.randomInt(2 ** 47), crypto.randomBytes(8).toString('hex'), \
                 (await require('util').promisify(crypto.randomBytes)(8)).toString('hex'), \

@@ -7,14 +7,14 @@ use super::{BASE, Shared, exec, fork, node_with, provide, sh};
 use crate::cluster::stage::Cluster;
 use crate::support::Node;
 
-const FOUR: Shared = Shared { name: "four", arguments: &["--rootfs", "base", "--memory", "96MiB", "--vcpus", "4"] };
+const FOUR: Shared = Shared { name: "four", arguments: &["--rootfs", "base", "--ram", "96MiB", "--vcpus", "4"] };
 /// Boots on one vCPU. Where KVM emulates kernels, a boot on more vCPUs than the host has CPUs takes ten times as long.
 const FOUR_STARTED_LATE: Shared = Shared {
     name: "four-late",
     arguments: &[
         "--rootfs",
         "base",
-        "--memory",
+        "--ram",
         "96MiB",
         "--kernel-arguments",
         "maxcpus=1",
@@ -24,7 +24,7 @@ const FOUR_STARTED_LATE: Shared = Shared {
         "4",
     ],
 };
-const EIGHT: Shared = Shared { name: "eight", arguments: &["--rootfs", "base", "--memory", "128MiB", "--vcpus", "8"] };
+const EIGHT: Shared = Shared { name: "eight", arguments: &["--rootfs", "base", "--ram", "128MiB", "--vcpus", "8"] };
 
 /// Compiles the oracle and copies it into a machine.
 fn install_oracle(node: &Node, machine: &str) {

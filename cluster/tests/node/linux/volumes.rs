@@ -350,7 +350,7 @@ fn real_command_of_an_image_works_on_its_volume() {
     let context = tempfile::tempdir().unwrap();
     fs::write(context.path().join("Dockerfile"), SERVER.replace("{base}", &images.push("base", "1", json!({})))).unwrap();
     let node = cluster.node(0);
-    let mut build = node.command(&["template", "build", "server", "-f", "Dockerfile", ".", "--memory", "128MiB"]);
+    let mut build = node.command(&["template", "build", "server", "-f", "Dockerfile", ".", "--ram", "128MiB"]);
     let built = build.current_dir(context.path()).output().unwrap();
     assert!(built.status.success(), "{built:?}");
     node.json(&["volume", "create", "data"]);

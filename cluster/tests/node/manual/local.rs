@@ -84,7 +84,7 @@ fn nodes_without_userfaultfd_fetch_an_image_before_they_fork_it() {
     let branched = "second=$(child branch $first --on node-1) && farfork exec $second -- cat /file /tmp/memory";
     assert_eq!(session.output(branched), "kept\nkept");
     assert_eq!(
-        session.output("farfork move $second --to node-2 >/dev/null && farfork exec $second -- cat /tmp/memory"),
+        session.output("farfork move $second --on node-2 >/dev/null && farfork exec $second -- cat /tmp/memory"),
         "kept"
     );
     assert_eq!(session.output("grep -c 'userfaultfd is unavailable' $(dirname $FARFORK_SOCKET)/log"), "1");

@@ -157,19 +157,7 @@ A listing that lacks an unresponsive node exits with 0. It names the node in a w
 
 ";
 
-const VALUE_FORMATS: &str = "## Earlier spellings
-
-These flags keep working, but are not in the help.
-
-| command | earlier flag | means |
-|---|---|---|
-| `fork`, `template build`, `quota set` | `--memory` | `--ram` |
-| `fork`, `branch`, `explain` | `--limit` | `--memory-limit` |
-| `run` | `--memory` | `--memory-limit` |
-| `run` of a job, `node` | `--label` | `--node-label` |
-| `move` | `--to` | `--on` |
-
-## IDs, names, sizes and times
+const VALUE_FORMATS: &str = "## IDs, names, sizes and times
 
 - **IDs** of machines, images and jobs are UUIDs that begin with a timestamp, so IDs created together differ at the end. Tables show the last 8 hex digits. Any \
 unique suffix of at least 4 digits is accepted. If a suffix is ambiguous, the command lists the candidates.

@@ -76,7 +76,7 @@ impl Client {
         self.call(Method::POST, "/v1/builds/prune", Bytes::new()).await
     }
 
-    /// Like [`Self::prune_builds`], for one tenant. Nodes of earlier versions prune all tenants that the caller may access.
+    /// Like [`Self::prune_builds`], for one tenant.
     ///
     /// # Errors
     /// Fails if the caller is not an admin of the tenant, or there is no quorum.

@@ -191,7 +191,7 @@ impl Client {
         self.get(&path(&["templates"])).await
     }
 
-    /// Lists the templates of the whole cluster, with the nodes that have each. Older nodes omit the node names.
+    /// Lists the templates of the whole cluster, with the nodes that have each.
     ///
     /// # Errors
     /// Fails if the node is unreachable or denies the request.

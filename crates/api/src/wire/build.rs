@@ -215,7 +215,6 @@ pub struct Built {
 pub struct PruneAnswer {
     /// Number of cache entries that were removed.
     pub removed: u64,
-    /// Their size in bytes, before sharing and compression. Nodes of earlier versions omit it.
-    #[serde(default)]
+    /// Their size in bytes, before sharing and compression.
     pub removed_bytes: u64,
 }

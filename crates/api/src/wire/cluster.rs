@@ -68,14 +68,13 @@ pub struct NodeRow {
     pub taken: Room,
     /// Resources used by images and running machines. A machine counts with its measured or its reserved memory, whichever is
     /// larger.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub in_use: Option<Room>,
+    pub in_use: Room,
     /// Number of images that the node holds, wholly or in part.
     pub images: u64,
     /// CPU that guests see on the node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu: Option<Cpu>,
-    /// Version of farfork that the node runs. Missing for nodes with a version from before this field.
+    /// Version of farfork that the node runs. Missing for a node that has not started since an upgrade from an early release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
     /// Reasons why a draining node is not drained yet, such as machines that cannot move and data that no other node has.
@@ -105,7 +104,7 @@ pub struct NodeFactsAnswer {
     pub served_bytes: u64,
     /// Number of images that the node has opened from other nodes, by state.
     pub host_images: HostImageCounts,
-    /// Number of CPU cores that the node uses. Nodes of earlier versions omit this field and the next three.
+    /// Number of CPU cores that the node uses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cores: Option<u64>,
     /// CPU time that the node's machines use now, in thousandths of a CPU.

@@ -36,7 +36,7 @@ pub struct DiffAnswer {
     /// Effects that only the new side has had.
     pub effects: Vec<Effect>,
     /// Paths and patterns that were not compared, with the reason for each: `volume`, `mount` (another file system), `excluded`,
-    /// `symlink` (a link that an older node did not follow) or `missing` (a given path that no side has). Scratch directories
+    /// or `missing` (a given path that no side has). Scratch directories
     /// and identity files are never compared, and not listed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub left_out: BTreeMap<String, String>,
@@ -123,7 +123,7 @@ pub struct MergeAnswer {
     /// Effects that only the source has had. They have happened, whether or not its files are merged.
     pub effects: Vec<Effect>,
     /// Paths and patterns that were not compared, with the reason for each: `volume`, `mount` (another file system), `excluded`,
-    /// `symlink` (a link that an older node did not follow) or `missing` (a given path that no side has). Scratch directories
+    /// or `missing` (a given path that no side has). Scratch directories
     /// and identity files are never compared, and not listed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub left_out: BTreeMap<String, String>,

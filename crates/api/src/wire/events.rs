@@ -37,7 +37,7 @@ pub struct ClusterEvent {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "uuid")]
     pub machine: Option<MachineId>,
-    /// State of the machine after the event. Nodes of earlier versions omit it.
+    /// State of the machine after the event.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "known_lifecycle")]
     pub lifecycle: Option<Lifecycle>,
     /// ID of the machine that it was branched from.

@@ -89,7 +89,7 @@ pub struct History {
     /// The effects of the machine and its ancestors.
     #[serde(default, skip_serializing_if = "<[Effect]>::is_empty")]
     pub effects: Arc<[Effect]>,
-    /// The merges into the machine and its ancestors, and the ancestry of their sources. Older nodes drop it.
+    /// The merges into the machine and its ancestors, and the ancestry of their sources.
     #[serde(default, skip_serializing_if = "Ancestry::is_empty")]
     pub merges: Arc<Ancestry>,
 }

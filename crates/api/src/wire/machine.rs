@@ -21,10 +21,10 @@ pub struct Machine {
     /// Template or container image that the machine descends from, if that is known. A removed template is not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub template: Option<String>,
-    /// RAM of the machine, in bytes. Nodes of earlier versions omit it.
+    /// RAM of the machine, in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_bytes: Option<u64>,
-    /// Number of virtual CPUs. Nodes of earlier versions omit it.
+    /// Number of virtual CPUs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vcpus: Option<u8>,
     /// ID of the image that the machine was forked from.
@@ -44,7 +44,7 @@ pub struct Machine {
     pub parent: Option<MachineId>,
     /// Whether the machine is running or has exited.
     pub state: State,
-    /// State of the machine, including an operation in progress. Nodes of earlier versions omit it.
+    /// State of the machine, including an operation in progress.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "known_lifecycle")]
     pub lifecycle: Option<Lifecycle>,
     /// Reason and time of the machine's exit, if it has exited.

@@ -153,7 +153,7 @@ pub struct PausedMachine {
     pub template: Option<String>,
     /// Tenant that owns the machine.
     pub tenant: String,
-    /// `paused`, or `resuming` while a node starts the machine. Nodes of earlier versions omit it.
+    /// `paused`, or `resuming` while a node starts the machine.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "known_lifecycle")]
     pub lifecycle: Option<Lifecycle>,
     /// Labels that the machine was forked with.

@@ -124,7 +124,6 @@ fn execute(state: &mut State, command: &Command) -> CommandResult {
             for key in keys {
                 state.keys.remove(key);
             }
-            state.has_format_7_entries = true;
             Ok(CommandResponse::Done)
         }
         Command::Report { node, incarnation, progress, gone, ended, local } => {
@@ -146,7 +145,6 @@ fn all_or_none<T>(state: &mut State, steps: &[T], apply_step: impl Fn(&mut State
         apply_step(&mut after, step)?;
     }
 
-    after.has_format_7_entries = true;
     *state = after;
     Ok(CommandResponse::Done)
 }

@@ -269,8 +269,8 @@ fn clear_assignments(state: &mut State, id: NodeId) {
     if !Guard::Replacement.stands() {
         return;
     }
-    // A rolling upgrade may interrupt a task on every node. Older releases do not apply this rule.
-    if state.nodes.get(&id).is_some_and(Node::is_stopping) && state.node_older_than(WITH_CATALOG).is_none() {
+    // A rolling upgrade may interrupt a task on every node.
+    if state.nodes.get(&id).is_some_and(Node::is_stopping) && state.follows_rules_of(WITH_CATALOG) {
         state.jobs.change_running(|job| tasks::has_tasks_on(job, id), |job| tasks::requeue_on(job, id));
     }
     state.jobs.change_running(|job| tasks::has_tasks_on(job, id), |job| tasks::fail_on(job, id, Reason::NodeLost));

@@ -41,7 +41,6 @@ pub(super) fn step(state: &mut State, step: &TenantStep) -> CommandResult {
             } else {
                 tenants.submit_builds.remove(tenant);
             }
-            state.has_format_7_entries = true;
         }
     }
     Ok(CommandResponse::Done)

@@ -25,7 +25,6 @@ pub(super) fn step(state: &mut State, tenant: &Tenant, node: NodeId, step: &Volu
     if !is_allowed {
         return Err(Refusal::VolumeChanged);
     }
-    state.has_format_7_entries |= matches!(step, VolumeStep::Keep { .. });
 
     let Volumes { named, versions, checkpointed } = &mut state.volumes;
     let key = |digest: &Digest| ImageKey { tenant: tenant.clone(), digest: *digest };
@@ -91,7 +90,6 @@ pub(super) fn step(state: &mut State, tenant: &Tenant, node: NodeId, step: &Volu
             let volume = named.get(&of(name)).filter(|volume| volume.writer == Some(Writer { node, machine: *machine }));
             let volume = volume.filter(|_| versions.contains_key(&key(digest))).ok_or(Refusal::VolumeChanged)?;
             checkpointed.insert(Checkpointed { volume: volume.id, machine: *machine, version: key(digest) });
-            state.has_format_7_entries = true;
         }
     }
     prune(&mut state.volumes);
@@ -126,14 +124,14 @@ fn add_copy(
 }
 
 /// Returns whether a lock stays when its node leaves the cluster. A paused machine has published all its writes, so it needs only
-/// a copy of them on another node. Nodes of older releases would end the lock.
+/// a copy of them on another node.
 fn outlasts_its_node(state: &State, tenant: &Tenant, volume: &Volume) -> bool {
     let Some(Writer { node, machine }) = volume.writer else { return false };
     let has_other_copy = |version: &Version| version.copies.iter().any(|copy| *copy != node);
 
     state.paused.contains_key(&machine)
         && state.volumes.version(tenant, volume.digest).is_some_and(has_other_copy)
-        && state.node_older_than(WITH_KEY_REMOVAL).is_none()
+        && state.follows_rules_of(WITH_KEY_REMOVAL)
 }
 
 /// Checks that no volume would lose data if `node` left the cluster.

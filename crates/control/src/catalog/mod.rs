@@ -27,7 +27,6 @@ pub use names::Kind;
 pub use placement::Placement;
 
 use crate::place::ZONE;
-use crate::state::format::{WITH_CATALOG, WITH_KEY_REMOVAL};
 use crate::state::{ImageKey, JobId, Life, Node, OutputGroup, Paused, State, Version, Volume};
 
 /// Number of nodes that keep each object other than a template.
@@ -112,10 +111,6 @@ pub struct Catalog<'a> {
     zones: BTreeSet<Option<&'a String>>,
     /// Whether any node is draining, or was ever removed or revoked.
     has_left: bool,
-    /// Whether a node runs a release without a catalog. Those choose copies by their own rules, which then apply to all nodes.
-    is_mixed: bool,
-    /// Whether all nodes prefer the holders of related images for a template's copies. Otherwise they could choose different nodes.
-    prefers_related: bool,
 }
 
 impl<'a> Catalog<'a> {
@@ -129,8 +124,6 @@ impl<'a> Catalog<'a> {
             template_copies: settings.max().unwrap_or(1).max(1),
             zones: nodes().filter(|node| node.is_open()).map(|node| node.facts.labels.get(ZONE)).collect(),
             has_left: nodes().any(|node| node.is_draining) || !state.removed.is_empty() || !state.revoked.is_empty(),
-            is_mixed: state.node_older_than(WITH_CATALOG).is_some(),
-            prefers_related: state.node_older_than(WITH_KEY_REMOVAL).is_none(),
         }
     }
 

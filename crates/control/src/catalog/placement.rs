@@ -53,23 +53,18 @@ impl Catalog<'_> {
     pub fn placement(&self, object: &Object) -> Placement {
         let wanted = self.wanted_copies(object);
         let staying = self.staying(object);
-        let mut fixed: Vec<NodeId> = staying.iter().copied().take(if self.is_mixed { wanted } else { 0 }).collect();
-        let keepers = self.spread(fixed.clone(), &staying, wanted);
+        let keepers = self.spread(Vec::new(), &staying, wanted);
         let is_full = keepers.len() == wanted;
         let is_covered = |zone: Option<&String>| keepers.iter().any(|keeper| self.zone(*keeper) == zone);
         let is_spread = || {
             let zones: BTreeSet<_> = keepers.iter().map(|keeper| self.zone(*keeper)).collect();
-            self.is_mixed || zones.len() == wanted || self.zones.iter().all(|zone| zones.contains(zone))
+            zones.len() == wanted || self.zones.iter().all(|zone| zones.contains(zone))
         };
         if is_full && is_spread() || self.sources(object).is_empty() {
             return Placement { keepers, ..Placement::default() };
         }
         let Candidates { suitable, last_resort } = self.candidates(object, staying.is_empty());
-        // Older releases consider zones only for templates, and both must choose the same node.
-        if self.is_mixed && !matches!(object.content, Content::Template(_)) {
-            fixed.extend(suitable.iter().take(wanted - fixed.len()));
-        }
-        let chosen = self.spread(fixed, &[&staying[..], &suitable[..]].concat(), wanted);
+        let chosen = self.spread(Vec::new(), &[&staying[..], &suitable[..]].concat(), wanted);
         let chosen = self.spread(chosen, &last_resort, wanted);
         let copiers: Vec<NodeId> = chosen.into_iter().filter(|node| !staying.contains(node)).collect();
         let others = suitable.iter().chain(last_resort.iter().filter(|_| !is_full));
@@ -81,9 +76,7 @@ impl Catalog<'_> {
     /// Returns the holders that are up, and from which a node can copy an object.
     #[must_use]
     pub fn sources(&self, object: &Object) -> Vec<NodeId> {
-        // Releases without a store let only holders read a template.
-        let serves = |node: &Node| node.has_store() || !matches!(object.content, Content::Template(_));
-        object.holders.iter().copied().filter(|id| self.node(*id).is_some_and(|of| of.life == Life::Up && serves(of))).collect()
+        object.holders.iter().copied().filter(|id| self.is_up(*id)).collect()
     }
 
     /// Returns the nodes that are up and may have all of an image, from which its lost blobs are repaired.
@@ -116,8 +109,8 @@ impl Catalog<'_> {
         }
         let Placement { keepers, copiers, standbys } = self.placement(&object);
         match object.content {
-            // The choice of copiers can change during a long transfer, and older releases choose their own.
-            Content::Template(_) => node.has_store() && (keepers.len() < self.template_copies || !copiers.is_empty()),
+            // The choice of copiers can change during a long transfer.
+            Content::Template(_) => keepers.len() < self.template_copies || !copiers.is_empty(),
             _ => copiers.contains(&id) || standbys.contains(&id),
         }
     }
@@ -126,9 +119,8 @@ impl Catalog<'_> {
     #[must_use]
     pub fn must_save(&self, object: &Object, keepers: &[NodeId], id: NodeId) -> bool {
         let is_available = |node: &&NodeId| self.node(**node).is_some_and(|of| of.life == Life::Up && !of.is_draining);
-        let mut available = object.holders.iter().filter(is_available);
-        let first = if self.is_mixed { available.min() } else { available.next() };
-        // A node that has left may have had the only copy on disk. Nodes without a store follow only this rule.
+        let first = object.holders.iter().find(is_available);
+        // A node that has left may have had the only copy on disk.
         self.template_copies > 1 && keepers.contains(&id) || self.has_left && first == Some(&id)
     }
 
@@ -170,7 +162,7 @@ impl Catalog<'_> {
     #[must_use]
     pub fn is_on_stopping_nodes(&self, object: &Object) -> bool {
         let mut up = object.holders.iter().filter_map(|id| self.node(*id)).filter(|node| node.life == Life::Up).peekable();
-        !self.is_mixed && up.peek().is_some() && up.all(Node::is_stopping)
+        up.peek().is_some() && up.all(Node::is_stopping)
     }
 
     /// Returns the holders that are neither lost nor draining. Those that stop count while another is up, since most return.
@@ -178,8 +170,7 @@ impl Catalog<'_> {
         if self.is_on_stopping_nodes(object) {
             return Vec::new();
         }
-        let needs_store = matches!(object.content, Content::Template(_)) && self.template_copies > 1;
-        let stays = |node: &Node| node.life != Life::Lost && !node.is_draining && (node.has_store() || !needs_store);
+        let stays = |node: &Node| node.life != Life::Lost && !node.is_draining;
         object.holders.iter().copied().filter(|id| self.node(*id).is_some_and(stays)).collect()
     }
 
@@ -215,8 +206,6 @@ impl Catalog<'_> {
                     Some((node.has_disk_space(needed_bytes), order))
                 })
             }
-            // Older releases cannot record a further copy.
-            Content::Outputs(_) if self.is_mixed => Candidates::default(),
             Content::Outputs(group) => self.rank(|id, node| {
                 let order = hash(&format!("{}{}{id}", group.job, group.node));
                 (!object.holders.contains(&id)).then_some((node.has_disk_space(FREE_BYTES_MIN), order))
@@ -234,15 +223,14 @@ impl Catalog<'_> {
         // A node with a related image stores and receives only the difference. Rendezvous hashing by family usually finds the same
         // nodes before the first copy is complete, but any change to an image may change its family. If the related holders change
         // during a copy, a second node may make one too, which is trimmed later.
-        let related = if self.prefers_related { self.state.images.holders_of_related(&named.key()) } else { BTreeSet::new() };
+        let related = self.state.images.holders_of_related(&named.key());
         let family = image.facts.sketch().map_or_else(|| named.digest.to_string(), |sketch| sketch.family().to_string());
 
         self.rank(|id, node| {
             let has_space = node.has_disk_space(image.facts.size_bytes());
             // The only copy of an image is tried even on a node that seems too full: its store may share most of the data. The
             // alternative is to move the image through memory.
-            let suits = node.has_store()
-                && (has_space || is_leaving)
+            let suits = (has_space || is_leaving)
                 && image.holders.get(&id).is_none_or(|holder| holder.is_kept() && !holder.is_settled())
                 && node.facts.check_runs(&image.facts.profile).is_ok();
             suits.then(|| (has_space, (!related.contains(&id), hash(&format!("{}/{family}/{id}", named.name.tenant)))))
@@ -264,7 +252,7 @@ impl Catalog<'_> {
 
     /// Sorts the open nodes. `judge` returns whether a node is suitable and its sort key, or `None` to leave it out.
     fn rank<K: Ord>(&self, judge: impl Fn(NodeId, &Node) -> Option<(bool, K)>) -> Candidates {
-        let open = self.state.nodes.iter().filter(|(_, node)| node.is_open() && (self.is_mixed || !node.is_stopping()));
+        let open = self.state.nodes.iter().filter(|(_, node)| node.is_open() && !node.is_stopping());
         let mut judged: Vec<((bool, K), NodeId)> = open.filter_map(|(id, node)| Some((judge(*id, node)?, *id))).collect();
         judged.sort();
         let those = |is_suitable: bool| judged.iter().filter(|((of, _), _)| *of == is_suitable).map(|(_, id)| *id).collect();

@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use types::{Digest, FullName, MachineId, NodeId, Tenant};
+use types::{Digest, FullName, NodeId, Tenant};
 use uuid::Uuid;
 
 use super::{Catalog, Content, File, Kind, NamedImage, Object, Placement, names};
@@ -56,8 +56,6 @@ pub enum Action {
     Fetch(Content),
     /// Copy outputs of one job from their holders, and record the copies.
     FetchOutputs(Vec<OutputGroup>),
-    /// Send a paused machine to the first of the step's nodes that takes it. Older releases do not fetch one by themselves.
-    Send(MachineId),
     /// Give a template that the node has cached its name in the store. If that fails, copy it from the step's nodes.
     Save(NamedImage),
     /// Fetch the lost parts of an image.
@@ -225,7 +223,6 @@ impl Planner<'_> {
             Content::Template(_) if self.catalog.is_on_stopping_nodes(object) => self.copy_delay(object, placement),
             Content::Template(_) => self.copy_delay(object, placement).map(|delay| delay + self.delay),
             _ if object.holders.contains(&self.id) => Some(Duration::ZERO),
-            Content::Paused(..) if self.catalog.is_mixed => None,
             _ => self.copy_delay(object, placement),
         };
         let sources = self.sources(object);
@@ -255,7 +252,7 @@ impl Planner<'_> {
             Content::Paused(_, machine) => catalog.state.paused[machine].copies.contains(&id),
             _ => object.holders.contains(&id),
         };
-        let Placement { keepers, copiers, standbys } = placement;
+        let keepers = placement.keepers;
         let is_surplus = || {
             keepers.len() == catalog.wanted_copies(object)
                 && keepers
@@ -266,12 +263,7 @@ impl Planner<'_> {
         match &object.content {
             Content::Template(_) if !is_recorded => self.announce(object, image),
             content if !is_recorded => self.now(Action::Record(content.clone())),
-            Content::Paused(_, machine)
-                if catalog.is_mixed && !copiers.is_empty() && catalog.sources(object).first() == Some(&id) =>
-            {
-                self.add(Action::Send(*machine), [copiers, standbys].concat(), Duration::ZERO);
-            }
-            _ if catalog.is_mixed || is_incomplete || !is_recorded_when_copied(catalog.state, object) => {}
+            _ if is_incomplete || !is_recorded_when_copied(catalog.state, object) => {}
             content if is_surplus() => self.add(Action::Trim(content.clone()), keepers, SURPLUS_DELAY),
             _ => {}
         }
@@ -296,11 +288,10 @@ impl Planner<'_> {
         }
     }
 
-    /// Has the first node that is up remove the image of a checkpoint without a record. In a mixed cluster the older nodes do.
+    /// Has the first node that is up remove the image of a checkpoint without a record.
     fn expire(&mut self, object: &Object, image: &NamedImage, earlier: &Histories) {
         let first = || self.catalog.state.nodes.iter().find(|(_, node)| node.life == Life::Up).map(|(id, _)| *id);
         if object.references.is_empty()
-            && !self.catalog.is_mixed
             && first() == Some(self.id)
             && let Some(id) = names::checkpoint_id(&image.name.name)
         {

@@ -40,7 +40,7 @@ pub struct Load {
     pub ended_tasks: u64,
 }
 
-/// The loads of the nodes that report one. Released versions do not.
+/// The loads of the nodes that have reported one.
 pub type Loads = BTreeMap<NodeId, Load>;
 
 impl Load {

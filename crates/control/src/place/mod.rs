@@ -18,7 +18,6 @@ use types::{NodeId, Tenant};
 
 use crate::command::Command;
 use crate::quota::TaskRoom;
-use crate::state::format::WITH_CATALOG;
 use crate::state::node::open_failed_label;
 pub use crate::state::node::{CPU, EXTRA_CPUS, FETCHES_FIRST, IN_SOFTWARE, PORTABLE_CPU, VCPU_MILLIS, ZONE};
 use crate::state::{Holder, Image, ImageKey, Job, JobId, Life, Node, Resources, Role, Spread, State, Task};
@@ -28,6 +27,8 @@ pub use load::{Load, Loads};
 use tree::Tree;
 pub use verdict::{Tier, Verdict};
 
+/// Prefix of labels that stored jobs of version 1.0.0 require. They name features that every node has.
+const JOB_FORMAT: &str = "farfork-job-format-";
 /// Maximum number of nodes that fetch an image from the same node as their primary source (the fan-out of the tree).
 pub const DEGREE: usize = 2;
 /// Maximum number of jobs placed in one pass. The remaining jobs are placed after this pass's commands are committed.
@@ -199,16 +200,16 @@ fn plan_with(state: &State, occupancy: &Occupancy<'_>, wanted: &Wanted<'_>, purp
             Err(verdict) => verdict,
             Ok((tier, _)) if tier.must_open() && tree.readers.is_empty() => Verdict::NoSource,
             Ok((tier, room)) => {
-                // A node that has just joined has not reported a load yet. Released versions never do.
-                let load = occupancy.loads.get(&id).copied().or_else(|| node.reads(WITH_CATALOG).then(Load::default));
-                let window = match (purpose, load, wanted.spread) {
-                    (Purpose::Tasks(placed), Some(load), Spread::Spread) => {
+                // A node that has just joined has not reported a load yet.
+                let load = occupancy.loads.get(&id).copied().unwrap_or_default();
+                let window = match (purpose, wanted.spread) {
+                    (Purpose::Tasks(placed), Spread::Spread) => {
                         load.task_window(node).saturating_sub(placed.get(&id).copied().unwrap_or(0))
                     }
                     _ => u64::MAX,
                 };
                 let tasks = occupancy.tasks.get(&id).copied().unwrap_or_default();
-                let demand_millis = load.unwrap_or_default().demand_millis(node, tasks);
+                let demand_millis = load.demand_millis(node, tasks);
                 let cpu_millis = node.facts.capacity.cpu_millis;
                 let candidate = Candidate { id, tier, room: room.min(window), cpu_millis, demand_millis };
                 let (in_software, is_busy) = (node.runs_in_software(), window == 0 || candidate.wait_ms(each_millis) > 0);
@@ -281,7 +282,8 @@ fn evaluate_node(
         return Err(Verdict::Closed { life: node.life });
     }
     node.facts.check_runs(&image.facts.profile).map_err(Verdict::ForeignCpu)?;
-    let lacks = |(label, value): &(&String, &String)| node.facts.labels.get(*label) != Some(*value);
+    let lacks =
+        |(label, value): &(&String, &String)| node.facts.labels.get(*label) != Some(*value) && !label.starts_with(JOB_FORMAT);
     if let Some((label, value)) = wanted.labels.iter().find(lacks) {
         return Err(Verdict::Label(format!("{label}={value}")));
     }
@@ -302,7 +304,7 @@ fn evaluate_node(
                 return Err(Verdict::NoSource);
             }
             // Only a store shares extents between images.
-            let is_related = node.has_store() && near.related.contains(&id);
+            let is_related = near.related.contains(&id);
             let lacking_bytes = image.facts.size_bytes() / if is_related { RELATED_SHARE } else { 1 };
             let tier = if !node.has_disk_space(lacking_bytes) {
                 Tier::ShortOfDisk

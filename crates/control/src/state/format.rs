@@ -10,79 +10,42 @@
 //! | 6 | trimming, later copies of outputs, outputs of stopped tasks, restores, pools, records | those, the byte 6, the parts of format 5, those copies, the last recovery, the pools, and the records |
 //! | 7 | the removal of idempotency keys; copies and checkpoints of machines that write to volumes; steps of groups; builds by `submit` users | those, the byte 7, the parts of format 6, the versions of those checkpoints, and the tenants with such builds |
 //!
-//! A state is written in the oldest format that can hold it. It must come last in any encoding that contains one.
+//! A state is always written in the newest format. It must come last in any encoding that contains one.
 
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use types::NodeId;
 
-use super::{Histories, Node, NodeFacts, Pools, State, Tenants, Volumes};
+use super::{NodeFacts, State};
 
-/// Name of the node label that gives the newest format that the node can read. A node without the label reads only format 1.
+/// Name of the node label that gives the node's log format. The first release, with format 1, did not have it.
 pub const LOG_FORMAT: &str = "farfork-log-format";
-/// The format of the first release.
-const FIRST: u8 = 1;
-/// The first format with paused machines.
-pub const WITH_PAUSED: u8 = 2;
-/// The first format with volumes.
-pub const WITH_VOLUMES: u8 = 3;
-/// The first format with checkpoints, claims and handovers.
-pub const WITH_HISTORIES: u8 = 4;
-/// The first format with quotas and secrets.
-pub const WITH_TENANTS: u8 = 5;
-/// The first format with the steps of the catalog.
-pub const WITH_CATALOG: u8 = 6;
-/// The first format that removes idempotency keys. Nodes that read it also let machines wait for the capacity of tasks,
-/// keep the copies of related images together, and fork the images of machines that write to volumes.
-pub const WITH_KEY_REMOVAL: u8 = 7;
-/// The newest format, which this version announces.
+/// The format of this build. All running nodes of a cluster have the same format.
 pub const NEWEST: u8 = WITH_KEY_REMOVAL;
+/// The remedy for a node whose format differs from its cluster's.
+pub const UPGRADE_ALL_NODES: &str = "give all nodes the same version of farfork: pause all machines unless the nodes preserve them, \
+    stop all nodes, replace the program, and start them";
+
+const FIRST: u8 = 1;
+const WITH_PAUSED: u8 = 2;
+const WITH_VOLUMES: u8 = 3;
+const WITH_HISTORIES: u8 = 4;
+const WITH_TENANTS: u8 = 5;
+pub(crate) const WITH_CATALOG: u8 = 6;
+pub(crate) const WITH_KEY_REMOVAL: u8 = 7;
 
 impl State {
-    /// Returns the oldest format that can hold this state. A node that does not read it cannot replicate the log.
-    #[must_use]
-    pub fn format(&self) -> u8 {
-        if self.has_format_7_entries {
-            WITH_KEY_REMOVAL
-        } else if !self.output_copies.is_empty()
-            || self.recovered_by.is_some()
-            || self.pools != Pools::default()
-            || !self.records.values.is_empty()
-        {
-            WITH_CATALOG
-        } else if self.tenants != Tenants::default() {
-            WITH_TENANTS
-        } else if self.histories != Histories::default() {
-            WITH_HISTORIES
-        } else if self.volumes != Volumes::default() {
-            WITH_VOLUMES
-        } else if !self.paused.is_empty() {
-            WITH_PAUSED
-        } else {
-            FIRST
-        }
-    }
-
-    /// Returns a node that cannot read log entries of this format, if there is one.
-    #[must_use]
-    pub fn node_older_than(&self, format: u8) -> Option<NodeId> {
-        self.nodes.iter().find(|(_, node)| !node.reads(format)).map(|(id, _)| *id)
-    }
-}
-
-impl Node {
-    /// Returns whether the node can read log entries of this format.
-    #[must_use]
-    pub fn reads(&self, format: u8) -> bool {
-        self.facts.reads(format)
+    /// Returns whether all nodes have registered with at least this format. The rules that a format has added apply only from then
+    /// on, so that replaying an old log gives the state that its writers had.
+    pub(crate) fn follows_rules_of(&self, format: u8) -> bool {
+        self.nodes.values().all(|node| node.facts.log_format() >= format)
     }
 }
 
 impl NodeFacts {
-    /// Like [`Node::reads`], for a node that may not be registered.
+    /// Returns the node's log format.
     #[must_use]
-    pub fn reads(&self, format: u8) -> bool {
-        format <= self.labels.get(LOG_FORMAT).and_then(|text| text.parse().ok()).unwrap_or(FIRST)
+    pub fn log_format(&self) -> u8 {
+        self.labels.get(LOG_FORMAT).and_then(|text| text.parse().ok()).unwrap_or(FIRST)
     }
 }
 
@@ -96,24 +59,10 @@ struct Owned(#[serde(deserialize_with = "State::deserialize")] State);
 impl Serialize for State {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let Self { paused, volumes, histories, tenants, output_copies, recovered_by, pools, records, .. } = self;
-        let first = Borrowed(self);
+        let added = (&volumes.checkpointed, &tenants.submit_builds);
 
-        match self.format() {
-            FIRST => (first,).serialize(to),
-            WITH_PAUSED => (first, WITH_PAUSED, paused).serialize(to),
-            WITH_VOLUMES => (first, WITH_VOLUMES, paused, volumes).serialize(to),
-            WITH_HISTORIES => (first, WITH_HISTORIES, paused, volumes, histories).serialize(to),
-            WITH_TENANTS => (first, WITH_TENANTS, paused, volumes, histories, tenants).serialize(to),
-            WITH_CATALOG => {
-                (first, WITH_CATALOG, paused, volumes, histories, tenants, output_copies, recovered_by, pools, records)
-                    .serialize(to)
-            }
-            format => {
-                let added = (&volumes.checkpointed, &tenants.submit_builds);
-                (first, format, paused, volumes, histories, tenants, output_copies, recovered_by, pools, records, added)
-                    .serialize(to)
-            }
-        }
+        (Borrowed(self), NEWEST, paused, volumes, histories, tenants, output_copies, recovered_by, pools, records, added)
+            .serialize(to)
     }
 }
 
@@ -159,7 +108,6 @@ impl<'de> Visitor<'de> for Parts {
             let (checkpointed, submit_builds) = parts.next_element()?.ok_or_else(|| Error::invalid_length(10, &self))?;
             state.volumes.checkpointed = checkpointed;
             state.tenants.submit_builds = submit_builds;
-            state.has_format_7_entries = true;
         }
         Ok(state)
     }

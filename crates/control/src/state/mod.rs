@@ -92,9 +92,6 @@ pub struct State {
     /// Values that clients share.
     #[serde(skip)]
     pub records: Records,
-    /// Whether the log has had entries of format 7, which nodes of older releases cannot replay.
-    #[serde(skip)]
-    pub has_format_7_entries: bool,
 }
 
 /// The cached response to a request with an idempotency key.

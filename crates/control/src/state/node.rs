@@ -21,7 +21,7 @@ pub const PORTABLE_CPU: &str = "x86-64-v2";
 pub const EXTRA_CPUS: &str = "cpus-of-images";
 /// The label with the version of farfork that a node runs.
 pub const VERSION: &str = "farfork-version";
-/// Label of a node that has a store. Its value is the number of nodes that should keep each template on disk.
+/// Label with the number of nodes that should keep each template on disk.
 pub const TEMPLATE_COPIES: &str = "farfork-template-copies";
 /// Label with the approximate number of bytes by which a node's store may still grow.
 pub const STORE_FREE: &str = "farfork-store-free";
@@ -279,16 +279,10 @@ impl Node {
         self.facts.labels.get(CPU).is_some_and(|cpu| cpu == IN_SOFTWARE)
     }
 
-    /// Returns the node's setting for the number of copies of each template, if it has a store.
+    /// Returns the node's setting for the number of copies of each template.
     #[must_use]
     pub fn template_copies(&self) -> Option<usize> {
         self.facts.labels.get(TEMPLATE_COPIES)?.parse().ok()
-    }
-
-    /// Returns whether the node keeps images in a content-addressed store.
-    #[must_use]
-    pub fn has_store(&self) -> bool {
-        self.facts.labels.contains_key(TEMPLATE_COPIES)
     }
 
     /// Returns whether the node's store has room for this many more bytes. `true` if the node does not report its free space.

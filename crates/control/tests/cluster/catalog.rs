@@ -7,8 +7,7 @@ use control::catalog::plan::{Action, Disposal, Inventory, RECORD_TIMEOUT, SURPLU
 use control::catalog::{Catalog, Content, File, Kind, NamedImage, Reference, names};
 use control::command::{CatalogStep, Command, Ended, Kept, Refusal};
 use control::place::ZONE;
-use control::state::format::{LOG_FORMAT, WITH_CATALOG};
-use control::state::{Histories, HistoryStep, Outcome, Output, OutputGroup, PauseStep, State, Task};
+use control::state::{Histories, HistoryStep, Outcome, Output, OutputGroup, PauseStep, Task};
 use types::{Digest, FullName, MachineId, Name, Tenant};
 use uuid::Uuid;
 
@@ -26,13 +25,6 @@ fn owned(images: &[&NamedImage]) -> Inventory {
 }
 
 impl Cluster {
-    /// Creates nodes of this release that keep one copy of each template.
-    fn upgraded(nodes: u128) -> Self {
-        let mut cluster = Self::with_stores(nodes, 1);
-        (1..=nodes).for_each(|number| cluster.label(number, LOG_FORMAT, &WITH_CATALOG.to_string()));
-        cluster
-    }
-
     fn pause_on(&mut self, copies: &[u128]) {
         let copies = copies.iter().map(|number| node(*number)).collect();
         for step in [PauseStep::Add { copies, record: String::new().into() }, PauseStep::GiveBack] {
@@ -74,7 +66,7 @@ fn names_encode_kinds() {
 
 #[test]
 fn tags_are_references_and_other_names_are_objects() {
-    let mut cluster = Cluster::upgraded(1);
+    let mut cluster = Cluster::with_stores(1, 1);
     cluster.name("same");
     assert_eq!(Catalog::of(&cluster.state).objects().iter().map(|object| object.kind).collect::<Vec<_>>(), [Kind::Template; 2]);
     let build = names::generated(Kind::Build, &Uuid::nil(), Uuid::max());
@@ -86,7 +78,7 @@ fn tags_are_references_and_other_names_are_objects() {
 
 #[test]
 fn only_owned_files_are_deleted() {
-    let mut cluster = Cluster::upgraded(1);
+    let mut cluster = Cluster::with_stores(1, 1);
     cluster.name("app");
     let image = |name: FullName| NamedImage { name, digest: Digest::of(b"another image") };
     let [paused, own, app] = [paused_image().name, FullName::parse("own").unwrap(), FullName::parse("app").unwrap()].map(image);
@@ -107,7 +99,7 @@ fn only_owned_files_are_deleted() {
 
 #[test]
 fn copy_goes_to_another_zone_and_the_surplus_one_is_trimmed() {
-    let mut cluster = Cluster::upgraded(4);
+    let mut cluster = Cluster::with_stores(4, 1);
     [(1, "a"), (2, "a"), (3, "b"), (4, "b")].into_iter().for_each(|(number, zone)| cluster.label(number, ZONE, zone));
     cluster.pause_on(&[1, 2]);
     let content = Content::Paused(paused_image(), MACHINE);
@@ -129,22 +121,8 @@ fn copy_goes_to_another_zone_and_the_surplus_one_is_trimmed() {
 }
 
 #[test]
-fn cluster_with_an_older_node_uses_no_step_of_format_6() {
-    let mut cluster = Cluster::upgraded(4);
-    cluster.label(4, LOG_FORMAT, "5");
-    cluster.name(names::checkpoint(&Tenant::default(), Uuid::max()).name.as_str());
-    cluster.pause_on(&[1, 2, 3]);
-    let has_it = owned(&[&paused_image()]);
-    assert_eq!([1, 2, 3].map(|number| cluster.steps(number, &has_it)), [vec![], vec![], vec![]]);
-    cluster.lose(2);
-    cluster.lose(3);
-    let send = Step { action: Action::Send(MACHINE), nodes: vec![node(4)], delay: Duration::ZERO };
-    assert_eq!(cluster.steps(1, &has_it), [send], "an older node fetches no paused machine by itself");
-}
-
-#[test]
 fn image_of_a_checkpoint_expires_without_its_record() {
-    let (mut cluster, tenant, id) = (Cluster::upgraded(2), Tenant::default(), Uuid::max());
+    let (mut cluster, tenant, id) = (Cluster::with_stores(2, 1), Tenant::default(), Uuid::max());
     cluster.name(names::checkpoint(&tenant, id).name.as_str());
     let expire = |delay| [Step { action: Action::Expire(tenant.clone(), id), nodes: Vec::new(), delay }];
     assert_eq!(
@@ -166,8 +144,8 @@ fn image_of_a_checkpoint_expires_without_its_record() {
 }
 
 #[test]
-fn later_copies_of_outputs_are_of_format_6_and_end_with_their_job() {
-    let mut cluster = Cluster::upgraded(3);
+fn later_copies_of_outputs_end_with_their_job() {
+    let mut cluster = Cluster::with_stores(3, 1);
     let job = cluster.submit(spec(1));
     cluster.place(job, &[(1, 0..1)]);
     let Task::Placed { epoch, .. } = cluster.task(job, 0) else { panic!("the task is not placed") };
@@ -180,20 +158,15 @@ fn later_copies_of_outputs_are_of_format_6_and_end_with_their_job() {
     cluster.lose(2);
     assert_eq!(cluster.steps(3, &Inventory::new()), fetch);
 
-    let before = postcard::to_vec(&cluster.state).unwrap();
     cluster.run(Command::Catalog { node: node(3), step: CatalogStep::CopiedOutputs(group, 1) }).unwrap();
     assert_eq!(cluster.state.output_holders(&group), [1, 2, 3].map(node));
-    let sixth = postcard::to_vec(&cluster.state).unwrap();
-    assert!(sixth.starts_with(&[&before[..], &[6]].concat()));
-    assert_eq!(postcard::from_bytes(&sixth).as_ref(), Ok(&cluster.state));
-    assert!((before.len() + 1..sixth.len()).all(|cut| postcard::from_bytes::<State>(&sixth[..cut]).is_err()));
     cluster.run(Command::Forget { job }).unwrap();
     assert!(cluster.state.output_copies.is_empty());
 }
 
 #[test]
 fn outputs_of_a_running_job_are_copied_again_whenever_their_group_has_grown() {
-    let mut cluster = Cluster::upgraded(3);
+    let mut cluster = Cluster::with_stores(3, 1);
     let job = cluster.submit(spec(3));
     cluster.place(job, &[(1, 0..3)]);
     let finish = |cluster: &mut Cluster, task| {
@@ -221,7 +194,7 @@ fn outputs_of_a_running_job_are_copied_again_whenever_their_group_has_grown() {
 
 #[test]
 fn output_of_a_stopped_task_is_recorded_once_and_then_copied() {
-    let mut cluster = Cluster::upgraded(3);
+    let mut cluster = Cluster::with_stores(3, 1);
     let job = cluster.submit(spec(3));
     cluster.place(job, &[(1, 0..2)]);
     let output = Output { epoch: cluster.state.jobs[&job].stop_epoch(), node: node(1), copy: Some(node(2)) };

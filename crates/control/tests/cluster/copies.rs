@@ -7,7 +7,6 @@ use control::catalog::Catalog;
 use control::command::{Command, CommandResponse};
 use control::leader::{Heard, tend};
 use control::place::{Tier, Verdict, Wanted, ZONE, plan};
-use control::state::format::{LOG_FORMAT, NEWEST, WITH_CATALOG};
 use control::state::node::{STORE_FREE, TEMPLATE_COPIES};
 use control::state::{ImageFacts, ImageKey, JobSpec, Sketch, Spread};
 use types::{Digest, Name, NodeId, Tenant};
@@ -279,28 +278,19 @@ fn without_further_copies_templates_are_saved_only_when_nodes_leave() {
 
 #[test]
 fn copies_of_a_series_of_checkpoints_stay_on_one_node() {
-    let copiers_with = |format_of_last_node: u8| {
-        let mut cluster = Cluster::with_stores(5, 2);
-        for number in 1..=5 {
-            let format = if number == 5 { format_of_last_node } else { NEWEST };
-            cluster.label(number, LOG_FORMAT, &format.to_string());
-        }
+    let mut cluster = Cluster::with_stores(5, 2);
 
-        let mut copiers = BTreeSet::new();
-        for step in 1000..1500u32 {
-            let key = ImageKey { tenant: Tenant::default(), digest: Digest::of(&step.to_le_bytes()) };
-            let facts = stored(step..step + 200);
-            cluster.publish(key.clone(), facts.clone(), 1);
+    let mut copiers = BTreeSet::new();
+    for step in 1000..1500u32 {
+        let key = ImageKey { tenant: Tenant::default(), digest: Digest::of(&step.to_le_bytes()) };
+        let facts = stored(step..step + 200);
+        cluster.publish(key.clone(), facts.clone(), 1);
 
-            let [copier] = cluster.copiers_of(&key)[..] else { panic!("step {step} does not have one copier") };
-            cluster.run(Command::AddImage { key, facts, node: copier, incarnation: 1 }).unwrap();
-            copiers.insert(copier);
-        }
-        copiers.len()
-    };
-
-    assert_eq!(copiers_with(NEWEST), 1);
-    assert!(copiers_with(WITH_CATALOG) > 1, "an older node chooses by the family alone, and all must agree with it");
+        let [copier] = cluster.copiers_of(&key)[..] else { panic!("step {step} does not have one copier") };
+        cluster.run(Command::AddImage { key, facts, node: copier, incarnation: 1 }).unwrap();
+        copiers.insert(copier);
+    }
+    assert_eq!(copiers.len(), 1);
 }
 
 #[test]

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::State;
 use control::command::{Command, CommandResponse, Refusal};
 use control::state::HandoverStage::{Cancelled, Settled, Started, Taken};
 use control::state::{Checkpoint, ClaimKey, HandoverStage, Histories, HistoryStep};
@@ -143,14 +142,4 @@ fn merge_states_are_dropped_before_other_checkpoints() {
     let crowded = histories(3840, 3841);
     assert_eq!(crowded.merge_states_to_drop(&tenant), [Uuid::from_u128(3840)]);
     assert!(!crowded.has_room_for_merge_state(&tenant));
-}
-
-#[test]
-fn a_state_keeps_its_old_encoding_until_it_has_a_history() {
-    let mut cluster = Cluster::new(2, 10);
-    let before = postcard::to_vec(&cluster.state).unwrap();
-    checkpoint(&mut cluster, 1, "default", 1);
-    let after = postcard::to_vec(&cluster.state).unwrap();
-    assert_eq!(after[..=before.len()], [&before[..], &[4]].concat());
-    assert_eq!(postcard::from_bytes::<State>(&after).unwrap(), cluster.state);
 }

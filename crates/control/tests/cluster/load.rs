@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use control::command::Command;
 use control::place::{Load, Loads, Verdict, Wanted, nodes_needed, place_all, plan_fork, workers_wanted};
-use control::state::format::{LOG_FORMAT, WITH_CATALOG};
 use control::state::{JobId, JobSpec, NodeFacts, Resources, Spread};
 
 use crate::{Cluster, MIB, key, node, node_facts};
@@ -15,8 +14,7 @@ const BUSY: Load = Load { busy_millis: 2000, tasks: 32, ended_tasks: 0 };
 /// Registers a node with two cores, or registers it again.
 fn add_node(cluster: &mut Cluster, number: u128) {
     let capacity = Resources { memory_bytes: 1 << 40, cpu_millis: 2000, machines: 10_000 };
-    let labels = [(LOG_FORMAT.to_owned(), WITH_CATALOG.to_string())].into();
-    let facts = NodeFacts { capacity, labels, ..node_facts(number, 0) };
+    let facts = NodeFacts { capacity, ..node_facts(number, 0) };
     cluster.run(Command::Register { node: node(number), incarnation: 2, facts, images: Vec::new() }).unwrap();
 }
 

@@ -2,6 +2,7 @@
 
 mod catalog;
 mod copies;
+mod formats;
 mod history;
 mod jobs;
 mod load;
@@ -169,7 +170,7 @@ impl Cluster {
 
     /// Has all nodes announce the log format of the catalog.
     pub(crate) fn upgrade(&mut self) {
-        self.upgrade_to(control::state::format::WITH_CATALOG);
+        self.upgrade_to(6);
     }
 
     /// Has all nodes announce a log format.

@@ -1,9 +1,7 @@
 //! Machines that are paused.
 
-use control::State;
 use control::command::{Command, CommandResponse, Refusal};
 use control::state::PauseStep::{self, Copied, GiveBack, Remove, Take};
-use control::state::format;
 use types::{Digest, MachineId};
 use uuid::Uuid;
 
@@ -50,7 +48,6 @@ fn steps_of_a_group_are_applied_all_or_none() {
     let other = MachineId::from_uuid(Uuid::from_u128(6));
     let add = PauseStep::Add { copies: vec![node(3)], record: String::new().into() };
     cluster.run(Command::of_pause_steps(node(3), vec![(other, key(8), add)])).unwrap();
-    assert_eq!(cluster.state.format(), format::WITH_PAUSED);
 
     let remove_both = || Command::of_pause_steps(node(3), vec![(other, key(8), Remove), (machine(), key(9), Remove)]);
     assert_eq!(cluster.run(remove_both()), Err(Refusal::Taken { machine: machine(), node: node(2) }));
@@ -59,7 +56,6 @@ fn steps_of_a_group_are_applied_all_or_none() {
     step(&mut cluster, 2, GiveBack).unwrap();
     cluster.run(remove_both()).unwrap();
     assert!(cluster.state.paused.is_empty());
-    assert_eq!(cluster.state.format(), format::WITH_KEY_REMOVAL);
 }
 
 #[test]
@@ -82,16 +78,6 @@ fn copy_follows_its_node_through_repairs() {
 }
 
 #[test]
-fn states_are_of_format_1_unless_a_machine_is_paused() {
-    // The empty state must encode as in the first release: one zero each for the time, the epoch and ten collections.
-    assert_eq!(postcard::to_vec(&State::default()).unwrap(), [0; 12]);
-    let state = paused_on_node_2().state;
-    assert!(!format!("{state:?}").contains("its secret") && state.node_older_than(2).is_some());
-    let without = State { paused: Default::default(), ..state.clone() };
-    let [first, mut second] = [&without, &state].map(|state| postcard::to_vec(state).unwrap());
-    assert!(second.starts_with(&first));
-    assert_eq!((postcard::from_bytes(&first), postcard::from_bytes(&second)), (Ok(without), Ok(state)));
-    assert!((first.len() + 1..second.len()).all(|cut| postcard::from_bytes::<State>(&second[..cut]).is_err()));
-    second[first.len()] = 4;
-    assert!(postcard::from_bytes::<State>(&second).is_err());
+fn records_of_paused_machines_are_redacted() {
+    assert!(!format!("{:?}", paused_on_node_2().state).contains("its secret"));
 }

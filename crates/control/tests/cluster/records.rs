@@ -2,7 +2,6 @@
 
 use control::State;
 use control::command::{Command, Refusal};
-use control::state::format::WITH_KEY_REMOVAL;
 use control::state::{RecordChange, Records};
 use types::{Digest, Tenant};
 
@@ -40,14 +39,4 @@ fn records_change_together_or_not_at_all() {
     cluster.run(change("red", &[("a/1", Some("hunter2"), None), ("b", Some("y"), None)])).unwrap();
     cluster.run(change("white", &[("a/1", Some("other"), None)])).unwrap();
     assert_eq!(cluster.state.records, Records::default());
-}
-
-#[test]
-fn a_snapshot_remembers_that_keys_were_removed() {
-    let mut cluster = Cluster::new(1, 10);
-    cluster.run(Command::ForgetKeys(Vec::new())).unwrap();
-
-    let restored: State = postcard::from_bytes(&postcard::to_vec(&cluster.state).unwrap()).unwrap();
-    assert_eq!(restored.format(), WITH_KEY_REMOVAL);
-    assert_eq!(restored, cluster.state);
 }

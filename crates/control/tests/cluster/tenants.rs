@@ -2,8 +2,7 @@
 
 use control::State;
 use control::command::{Command, Refusal};
-use control::state::format::WITH_KEY_REMOVAL;
-use control::state::{Quota, StoredSecret, TenantStep};
+use control::state::{StoredSecret, TenantStep};
 use types::Tenant;
 use uuid::Uuid;
 
@@ -26,18 +25,6 @@ fn secret(name: &str, id: u128) -> Command {
 }
 
 #[test]
-fn a_state_keeps_its_old_encoding_while_it_has_no_quota() {
-    let mut cluster = Cluster::new(2, 10);
-    let before = postcard::to_vec(&cluster.state).unwrap();
-    cluster.run(Command::Tenants(TenantStep::SetQuota(None, Quota { machines: Some(3), ..Quota::default() }))).unwrap();
-    let after = postcard::to_vec(&cluster.state).unwrap();
-    assert_eq!(after[..=before.len()], [&before[..], &[5]].concat());
-    assert_eq!(postcard::from_bytes::<State>(&after).unwrap(), cluster.state);
-    cluster.run(Command::Tenants(TenantStep::SetQuota(None, Quota::default()))).unwrap();
-    assert_eq!(postcard::to_vec(&cluster.state).unwrap().len(), before.len());
-}
-
-#[test]
 fn a_snapshot_keeps_which_tenants_have_submit_builds() {
     let mut cluster = Cluster::new(2, 10);
     for is_allowed in [true, false] {
@@ -45,7 +32,6 @@ fn a_snapshot_keeps_which_tenants_have_submit_builds() {
 
         let restored: State = postcard::from_bytes(&postcard::to_vec(&cluster.state).unwrap()).unwrap();
         assert_eq!(restored.tenants.submit_builds.contains(&Tenant::default()), is_allowed);
-        assert_eq!(restored.format(), WITH_KEY_REMOVAL);
     }
 }
 

@@ -4,7 +4,7 @@ use control::State;
 use control::catalog::plan::awaited_copies;
 use control::command::{Command, CommandResponse, Refusal};
 use control::state::VolumeStep::{self, Copied, Uses};
-use control::state::format::WITH_KEY_REMOVAL;
+use control::state::format::NEWEST;
 use control::state::node::STORE_FREE;
 use control::state::{HandoverStage, HistoryStep, PauseStep, Role, Volume};
 use types::{Digest, DiskSize, FullName, MachineId, Name, Tenant};
@@ -155,14 +155,8 @@ fn a_full_node_gets_no_copy_even_if_it_has_the_previous_version() {
 }
 
 #[test]
-fn states_with_volumes_are_of_format_3() {
-    let state = with_volume().state;
-    assert!(!format!("{state:?}").contains("its token") && state.node_older_than(3).is_some());
-    let without = State { volumes: Default::default(), ..state.clone() };
-    let [first, third] = [&without, &state].map(|state| postcard::to_vec(state).unwrap());
-    assert!(third.starts_with(&[&first[..], &[3, 0]].concat()));
-    assert_eq!(postcard::from_bytes(&third), Ok(state));
-    assert!((first.len() + 1..third.len()).all(|cut| postcard::from_bytes::<State>(&third[..cut]).is_err()));
+fn tokens_of_volumes_are_redacted() {
+    assert!(!format!("{:?}", with_volume().state).contains("its token"));
 }
 
 fn relock(by: u128, number: u8) -> VolumeStep {
@@ -219,7 +213,7 @@ fn volume_of_a_paused_machine_stays_locked_and_unchanged() {
 
 #[test]
 fn lock_of_a_paused_machine_outlasts_its_node_unless_the_writes_are_lost() {
-    for (format, is_copied, is_kept) in [(WITH_KEY_REMOVAL, true, true), (WITH_KEY_REMOVAL, false, false), (6, true, false)] {
+    for (format, is_copied, is_kept) in [(NEWEST, true, true), (NEWEST, false, false), (6, true, false)] {
         let mut cluster = with_volume();
         cluster.upgrade_to(format);
         step(&mut cluster, 2, lock(7, 1)).unwrap();

@@ -25,7 +25,6 @@ use super::inbox::{Batch, Inbox};
 /// Minimum interval between batches.
 const BATCH_INTERVAL: Duration = Duration::from_millis(200);
 /// Minimum interval between the pages that one node pushes. It is shorter, so that a busy node need not be asked for its clock.
-/// Released versions respond at once, and so are polled.
 const PUSH_INTERVAL: Duration = Duration::from_millis(150);
 /// Each node that is asked for its clock delays the next batch by this much, which limits these requests to 200 a second.
 const CLOCK_INTERVAL: Duration = Duration::from_millis(5);

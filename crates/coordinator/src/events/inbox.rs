@@ -104,7 +104,7 @@ mod tests {
 
     fn page(times: &[u64], until_us: u64) -> Option<Page> {
         let events = times.iter().map(|time_us| (*time_us, ClusterEvent::default())).collect();
-        Some(Page { events, until_us, evicted_us: 0, started_us: 1, clock_us: until_us, last_us: None })
+        Some(Page { events, until_us, evicted_us: 0, started_us: 1, clock_us: until_us, last_us: 0 })
     }
 
     fn take(inbox: &mut Inbox) -> Vec<u64> {

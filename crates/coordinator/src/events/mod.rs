@@ -120,7 +120,7 @@ impl Events {
         let feed = (query.follow != Some(false)).then(|| self.feed(now_us));
         let following = feed.map(|feed| Until::Dropped { batches: feed.subscribe(), _feed: feed });
         let mut pages = fetch(&self.local, &Range::empty_at(now_us)).await;
-        if pages.iter().filter_map(|(_, page)| page.as_ref()).any(|page| page.last_us.is_none_or(|last_us| last_us > now_us)) {
+        if pages.iter().filter_map(|(_, page)| page.as_ref()).any(|page| page.last_us > now_us) {
             // A clock may be ahead. The first round has found the fastest one, and this one advances the others to it.
             now_us = self.local.event_log().advance(0);
             pages = fetch(&self.local, &Range::empty_at(now_us)).await;

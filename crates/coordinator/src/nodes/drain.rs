@@ -3,7 +3,6 @@
 use api::Caller;
 use control::State;
 use control::catalog::{Catalog, Kind, Object};
-use control::state::format::WITH_CATALOG;
 use control::state::{Life, Node};
 use types::NodeId;
 
@@ -70,11 +69,7 @@ fn only_copies(state: &State, node: NodeId, caller: &Caller) -> Vec<String> {
     causes.dedup();
     for id in state.jobs_with_last_output_on(node, stays) {
         let job = &state.jobs[&id];
-        let why = match state.node_older_than(WITH_CATALOG) {
-            Some(_) => "they are copied when all nodes have been upgraded",
-            None if has_destination => "they have not been copied yet",
-            None => "no other node is open",
-        };
+        let why = if has_destination { "they have not been copied yet" } else { "no other node is open" };
         if caller.sees(&job.spec.image.tenant) {
             causes.push(format!("job {id} has outputs that no remaining node has: {why}"));
         }

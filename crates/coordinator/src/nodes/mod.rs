@@ -14,7 +14,6 @@ use api::Caller;
 use api::wire::{self, ClusterAnswer, ExplainAnswer, Explained, NodeFactsAnswer, NodeRow, Room};
 use control::CommandResponse;
 use control::command::{Command, Refusal};
-use control::state::format::LOG_FORMAT;
 use control::state::node::VERSION;
 use control::state::{ImageKey, Life, Node, Resources, Role, State};
 use hyper::body::Incoming;
@@ -99,7 +98,7 @@ impl Nodes {
             moves: state.moves_from(*id) as u64,
             capacity: room(node.facts.capacity),
             taken: room_of(&usage, id),
-            in_use: Some(room_of(&in_use, id)),
+            in_use: room_of(&in_use, id),
             images: state.images.count_held_by(*id) as u64,
             cpu: Some((&node.facts.profile).into()),
             version: node.facts.labels.get(VERSION).cloned(),
@@ -331,7 +330,7 @@ impl Nodes {
     /// [`OperationError`] if the node is not in a cluster.
     pub fn node_for_idempotency_key(&self, key: Digest) -> Result<Option<NodeId>, OperationError> {
         let state = self.local.member()?.consensus.stale();
-        let up = state.nodes.iter().filter(|(_, node)| node.life == Life::Up && node.facts.labels.contains_key(LOG_FORMAT));
+        let up = state.nodes.iter().filter(|(_, node)| node.life == Life::Up);
         let node = up.map(|(id, _)| *id).min_by_key(|node| Digest::of(format!("{key}{node}").as_bytes()));
         Ok(node.filter(|node| *node != self.local.id()))
     }

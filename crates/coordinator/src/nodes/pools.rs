@@ -3,12 +3,10 @@
 use api::ErrorCode;
 use api::wire::{PoolRequest, PoolRow, PoolsAnswer};
 use control::command::Command;
-use control::state::format::WITH_CATALOG;
 use control::state::pool::{POOLS_MAX, worker_name};
 use control::state::{Pool, PoolStep};
 use membership::OperationError;
 use membership::forward::Forwarded;
-use membership::placing::check_format;
 use membership::token::JoinToken;
 use node::NodeError;
 use types::Name;
@@ -19,7 +17,7 @@ impl Nodes {
     /// Creates a pool, or replaces its token. `by` is the node that forwarded the request, if any.
     ///
     /// # Errors
-    /// [`OperationError`] if the name is invalid, a node is too old, either node is not a voter, or there is no quorum.
+    /// [`OperationError`] if the name is invalid, either node is not a voter, or there is no quorum.
     pub async fn add_pool(&self, request: &PoolRequest, by: Option<Forwarded>) -> Result<JoinToken, OperationError> {
         Forwarded::check_voter(by)?;
         let (member, name) = (self.local.member()?, Name::parse(&request.name).map_err(NodeError::from)?);
@@ -27,7 +25,6 @@ impl Nodes {
             return Err(OperationError::Invalid(format!("a pool's name has at most {} characters", Name::BYTES_MAX - 9)));
         }
         let state = member.read().await?;
-        check_format(&state, WITH_CATALOG, "pools")?;
         if state.pools.named.len() >= POOLS_MAX && !state.pools.named.contains_key(&name) {
             let message = format!("the cluster has {POOLS_MAX} pools, which is the limit");
             return Err(OperationError::new(ErrorCode::Refused, message, "remove one with `farfork cluster pool rm`"));

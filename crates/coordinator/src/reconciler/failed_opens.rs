@@ -20,7 +20,7 @@ use types::{Epoch, NodeId, Reason};
 
 /// Time for which placement avoids this node for an image, if the node itself caused the failure.
 const BACKOFF: Duration = Duration::from_secs(30);
-/// Time after which an image is reported as gone even if tasks remain. An older leader keeps placing them despite the label.
+/// Time after which an image is reported as gone even if tasks remain.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum length of the cause in a label.
 const CAUSE_CHARS_MAX: usize = 200;

@@ -178,8 +178,7 @@ pub(super) async fn give_machine(engine: &Engine, container: &mut Container, ima
     container.attaches_volumes = false;
     let is_new = container.run.number == 0;
     let dropped = container.mounts.extract_if(.., |mount| mount.is_anonymous && is_new);
-    let warn =
-        |mount: Mount| format!("{} is an ordinary directory until the nodes and their guest files are upgraded", mount.target);
+    let warn = |mount: Mount| format!("{} is an ordinary directory until the nodes' guest files are updated", mount.target);
     let warnings = dropped.map(warn).collect();
 
     for mount in container.volumes() {
@@ -189,12 +188,9 @@ pub(super) async fn give_machine(engine: &Engine, container: &mut Container, ima
     Ok(warnings)
 }
 
-/// Returns whether the agent and the node of a new machine can attach volumes.
+/// Returns whether the agent of a new machine can attach volumes.
 async fn can_attach(engine: &Engine, container: &Container) -> Result<bool> {
-    match mounts::release(engine, container).await {
-        Err(error) if error.is_of_earlier_node() => Ok(false),
-        _ => guest::is_current(&mut guest::connect(&engine.client, &container.machine).await?).await,
-    }
+    guest::is_current(&mut guest::connect(&engine.client, &container.machine).await?).await
 }
 
 async fn fork(engine: &Engine, container: &Container, image: &Image) -> Result<String> {

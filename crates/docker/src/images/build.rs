@@ -79,9 +79,6 @@ pub(crate) async fn prune(engine: &Engine, call: &Call) -> Result<Response> {
     if let Some(name) = PRUNE_LIMITS.into_iter().find(|name| is_given(call, name)) {
         return Ok(kept(&format!("farfork empties it only as a whole, without the option {name}")));
     }
-    if builder::is_of_earlier_release(engine).await {
-        return Ok(kept("on nodes of an earlier release it holds the pulled images"));
-    }
 
     let tenant = own_tenant(engine).await?;
     match engine.client.prune_builds_of(&tenant).await.map_err(Error::from) {

@@ -31,7 +31,7 @@ pub(crate) async fn of_image(engine: &Engine, image: &Image, request: BuildReque
         let mut guest = guest::connect(&engine.client, &machine).await?;
         if !guest::is_current(&mut guest).await? {
             return Err(Error::unsupported(
-                "reading an image on nodes of an earlier release; upgrade them and their guest files",
+                "reading an image with the guest files of an earlier release; update them on the nodes",
             ));
         }
         download(&mut guest, request, bytes_max).await

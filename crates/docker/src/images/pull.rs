@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use super::builder;
 use super::log::failure;
 use super::record::{
-    Image, check_platform, config_of, has_version, id_of_build, lookup, name_in, new_pulled_name, reference, repository_of,
+    Image, check_platform, config_of, has_version, lookup, name_in, new_pulled_name, reference, repository_of,
 };
 use crate::engine::Engine;
 use crate::error::{Error, Result};
@@ -99,16 +99,12 @@ async fn fetch(engine: &Engine, name: String, credentials: BTreeMap<String, Regi
 
     let config = config_of(&built)?;
     let description = built.description.clone().unwrap_or_default();
-    let mut lines = Vec::new();
-    let image = if let Some((id, digest)) = description["id"].as_str().zip(description["digest"].as_str()) {
-        lines.push(status(&format!("Digest: {digest}")));
-        let image = Image::of_build(engine, id.to_owned(), &built, config).await.with_provenance(&description);
-        Image { sources: vec![format!("{}@{digest}", repository_of(&name))], ..image }
-    } else {
-        // The node is of an earlier release.
-        let image = Image::of_build(engine, id_of_build(&built, &config), &built, config).await;
-        Image { pulled_as: Some(name.clone()), ..image }
+    let Some((id, digest)) = description["id"].as_str().zip(description["digest"].as_str()) else {
+        return Err(Error::failed(format!("the cluster has pulled {name}, but has not reported its digest")));
     };
+    let mut lines = vec![status(&format!("Digest: {digest}"))];
+    let image = Image::of_build(engine, id.to_owned(), &built, config).await.with_provenance(&description);
+    let image = Image { sources: vec![format!("{}@{digest}", repository_of(&name))], ..image };
 
     image.register(engine, std::slice::from_ref(&name)).await?;
     image.report(engine, "pull", &name);

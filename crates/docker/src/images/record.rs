@@ -240,7 +240,7 @@ pub(super) fn id_of_build(built: &Built, config: &Config) -> String {
 
 pub(super) fn config_of(built: &Built) -> Result<Config> {
     let config = built.config.clone().and_then(|config| serde_json::from_value(config).ok());
-    config.ok_or_else(|| Error::failed("the node that has built the image is of an earlier version; upgrade it"))
+    config.ok_or_else(|| Error::failed("the cluster has not reported the image's settings"))
 }
 
 pub(crate) fn reference(name: &str) -> Result<RegistryReference> {

@@ -41,14 +41,13 @@ pub(crate) async fn migrate(engine: Arc<Engine>) {
     }
 }
 
-/// Returns an image that owns its template, unless the nodes are of an earlier release.
+/// Returns an image that owns its template.
 pub(super) async fn migrated(engine: &Engine, image: &Image) -> Result<Image> {
     let Some(name) = &image.pulled_as else { return Ok(image.clone()) };
 
     let request = builder::request(BuildSource::Template(image.template.clone()), Some(new_pulled_name()), image.size);
-    let built = match builder::try_run(engine, &request, None, drop).await {
-        Ok(Some(built)) => built,
-        Ok(None) => return Ok(image.clone()),
+    let built = match builder::run(engine, request, None, drop).await {
+        Ok(built) => built,
         Err(error) if error.is(ErrorCode::UnknownTemplate) => return Err(forget_if_expired(engine, image).await),
         Err(error) => return Err(error),
     };
@@ -65,11 +64,11 @@ pub(super) async fn migrated(engine: &Engine, image: &Image) -> Result<Image> {
 }
 
 /// Returns a new image with the disk of a snapshot, which has this size. The boot drops the snapshot's memory, and with it
-/// /dev/shm and the state of the kernel. Nodes of an earlier release keep the snapshot itself.
+/// /dev/shm and the state of the kernel.
 pub(crate) async fn of_snapshot(engine: &Engine, snapshot: String, size: Size, config: Config) -> Result<Image> {
     let request = builder::request(BuildSource::Template(snapshot.clone()), Some(new_template_name()), engine.settings.size);
     let unbooted = Image::new(engine, new_id(), snapshot, size, config).await;
-    let Some(booted) = builder::try_run(engine, &request, None, drop).await.transpose() else { return Ok(unbooted) };
+    let booted = builder::run(engine, request, None, drop).await;
 
     unbooted.discard_template(engine).await;
     Ok(Image::of_build(engine, unbooted.id, &booted?, unbooted.config).await)

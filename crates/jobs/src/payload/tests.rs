@@ -70,22 +70,11 @@ fn code_gets_its_input_as_a_string_or_as_the_json_that_was_written() {
 }
 
 #[test]
-fn only_jobs_with_new_features_need_format_2() {
-    let needs = |arguments: &[&str], inputs| Payload { env: BTreeMap::new(), ..exec(arguments, inputs) }.needs_format_2();
-    assert!(!needs(&["cmd", "{index}"], Inputs::Count(1)) && !needs(&["cmd", "{input}"], list(&["{}"])));
-    assert!(needs(&["cmd", "{input.a}"], list(&["{}"])), "older nodes rewrite numbers");
-    assert!(needs(&["grade.py"], list(&["a"])) && needs(&["cmd", "{input} $FARFORK_INPUT_FILE"], list(&["a"])));
-    assert!(needs(&["cmd", "{literal:index}"], Inputs::Count(1)));
-    assert!(payload(Work::Eval("INDEX".to_owned()), Inputs::Count(1)).needs_format_2());
-}
-
-#[test]
-fn format_1_is_still_read_and_written() {
+fn earlier_formats_are_read() {
     // A payload as the first release encoded it. Its first input lacks the field `a`, which that release allowed.
     let old = b"\x01\x00\x03\x03cmd\x07{index}\x09{input.a}\x01\x02\x01x\x07{\"a\":1}\x01\x01A\x07{input}\
         \x00\x00\x00\x01\x08/tmp/out\x80\x80\x40\x01\x80\x80\x80\x20\x01\xe8\x07";
     let payload = Payload::decode(old).unwrap();
-    assert_eq!(payload.encode(), old);
     assert_eq!(payload.exec(TaskContext { task: 1, ..FIRST }).unwrap().arguments, ["cmd", "1", "1"]);
     assert_eq!(payload.exec(FIRST).unwrap().arguments, ["cmd", "0", "{input.a}"]);
     assert!(payload.check().unwrap_err().to_string().starts_with("task 0: {input.a} cannot be filled in"));
@@ -93,7 +82,7 @@ fn format_1_is_still_read_and_written() {
     let egress = Some(Rules { allow: vec!["a".to_owned()], deny: Vec::new() });
     let new = Payload { options: Options { network: true, egress, ..Options::default() }, ..payload };
     let bytes = [&[2], &old[1..], &b"\x00\x00\x01\x01\x01\x01a\x00"[..]].concat();
-    assert_eq!(new.encode(), bytes);
+    assert_eq!(new.encode(), [&[5], &bytes[1..], &[0; 5]].concat());
     assert_eq!(Payload::decode(&bytes), Ok(new));
 }
 

@@ -14,7 +14,7 @@ use types::{Epoch, NodeId};
 use super::{Results, omitted_tasks};
 use crate::REQUEST_TIMEOUT;
 use crate::outputs::{Attempt, OutputsResponse, Record};
-use crate::stopped::{COLLECT_TIMEOUT, recorder};
+use crate::stopped::COLLECT_TIMEOUT;
 
 /// How long a request for results waits for nodes to store the outputs of stopped tasks. Clients give up after 30 s without a
 /// response, so the wait must be shorter.
@@ -49,9 +49,7 @@ impl Results {
         let copies: Vec<(NodeId, NodeId)> = absent.flat_map(|ran| up.iter().map(move |at| (*at, *ran))).collect();
         self.ask_for_stopped(&copies, (id, epoch), tasks, with_files, &mut found).await;
         // A node that has stopped in order has added its outputs to the catalog.
-        if recorder::is_supported(state) {
-            missing.retain(|node| Phase::of(&state.nodes[node]) != Phase::Closed);
-        }
+        missing.retain(|node| Phase::of(&state.nodes[node]) != Phase::Closed);
         found.absent = missing.len();
         found
     }

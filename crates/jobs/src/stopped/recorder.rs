@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use control::State;
 use control::command::{CatalogStep, Command};
-use control::state::{JobId, Output, format};
+use control::state::{JobId, Output};
 use membership::{Membership, OperationError};
 use tokio::time::Instant;
 use types::NodeId;
@@ -21,11 +21,6 @@ const OWN_OUTPUT_DELAY: Duration = Duration::from_secs(2);
 /// Maximum number of tasks in a log entry.
 const ENTRY_TASKS_MAX: usize = 2000;
 
-/// Returns whether all nodes can read the log entries.
-pub(crate) fn is_supported(state: &State) -> bool {
-    state.node_older_than(format::WITH_CATALOG).is_none()
-}
-
 /// Runs until the runtime shuts down.
 pub(crate) async fn run((store, member): (Arc<Store>, Arc<Membership>)) {
     let mut first_seen = BTreeMap::<JobId, (u64, Instant)>::new();
@@ -33,11 +28,11 @@ pub(crate) async fn run((store, member): (Arc<Store>, Arc<Membership>)) {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let unchecked = store.unchecked_jobs();
         first_seen.retain(|job, (version, _)| unchecked.get(job) == Some(version));
-        if unchecked.is_empty() || !is_supported(&member.consensus.stale()) {
+        if unchecked.is_empty() {
             continue;
         }
         // A copy can arrive before the entry that has stopped its job.
-        let Some(state) = member.read().await.ok().filter(|state| member.is_registered(state) && is_supported(state)) else {
+        let Some(state) = member.read().await.ok().filter(|state| member.is_registered(state)) else {
             continue;
         };
         for (job, version) in unchecked {

@@ -8,7 +8,6 @@ use api::wire::{ErrorBody, Failure, ForkAnswer, ForkPurpose, ForkRequest, ForkSo
 use api::{Caller, ErrorCode};
 use consensus::ConsensusError;
 use control::command::Command;
-use control::state::format::{WITH_HISTORIES, WITH_KEY_REMOVAL};
 use control::state::{Holder, ImageKey, State};
 use futures_util::future::BoxFuture;
 use membership::capacity::ROOM_TIMEOUT;
@@ -140,12 +139,9 @@ impl Forks {
             }
             Route::Offer { node, state } => {
                 let (offer, mut request) = self.offer_image(caller, request, opens_provisional(&state, node)).await?;
-                // An older node refuses unknown fields. Its children begin new lineages.
-                if state.nodes.get(&node).is_some_and(|node| node.reads(WITH_HISTORIES)) {
-                    request.purpose = request.purpose.or(offer.view.image.inheritance.clone().map(ForkPurpose::Branch));
-                }
+                request.purpose = request.purpose.or(offer.view.image.inheritance.clone().map(ForkPurpose::Branch));
                 let image = ImageKey { tenant: offer.view.image.facts.tenant.clone(), digest: offer.digest };
-                let result = if let Err(error) = Box::pin(self.share_volumes(&state, &offer, node)).await {
+                let result = if let Err(error) = Box::pin(self.share_volumes(&offer, node)).await {
                     Err(error)
                 } else if state.images.contains_key(&image) {
                     self.open_and_start(caller, &state, node, &image, request).await
@@ -334,11 +330,11 @@ impl Forks {
     }
 
     /// Makes sure that a member can open the volumes of an offered image. A writer's versions are as new as its freeze.
-    pub(crate) async fn share_volumes(&self, state: &State, offer: &Offer, node: NodeId) -> Result<(), OperationError> {
+    pub(crate) async fn share_volumes(&self, offer: &Offer, node: NodeId) -> Result<(), OperationError> {
         let facts = &offer.view.image.facts;
         let private = facts.volumes.iter().filter(|mount| mount.mode == Mode::CopyOnWrite);
         let digests: Vec<Digest> = private.map(|mount| mount.digest).collect();
-        if digests.is_empty() || state.node_older_than(WITH_KEY_REMOVAL).is_some() {
+        if digests.is_empty() {
             return Ok(());
         }
 

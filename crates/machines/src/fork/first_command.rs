@@ -7,9 +7,7 @@ use std::time::Duration;
 use agent::client::GuestError;
 use api::ErrorCode;
 use api::wire::{Child, ExecAnswer, ExecRequest, ForkAnswer, ForkRequest};
-use control::state::format::WITH_CATALOG;
-use membership::placing::check_format;
-use membership::{ClusterError, OperationError};
+use membership::OperationError;
 use node::service::remote_fork_timeout;
 use node::view::us;
 use tokio::time::Instant;
@@ -77,14 +75,6 @@ pub(super) fn timeout(exec: Option<&ExecRequest>, count: u64) -> Duration {
 }
 
 impl Forks {
-    /// Refuses a fork with variables or a program while a member of the cluster would not know the field.
-    pub(super) fn check_members_run_programs(&self, request: &ForkRequest) -> Result<(), ClusterError> {
-        let (true, Ok(member)) = (request.exec.is_some() || !request.env.is_empty(), self.local.member()) else {
-            return Ok(());
-        };
-        check_format(&member.consensus.stale(), WITH_CATALOG, "forks with a command or variables")
-    }
-
     /// Sets the variables in all children of `answer`, which are on this node, and then runs the program. A child that cannot get
     /// the variables is killed, and counts as failed.
     pub(super) async fn run_first_steps(

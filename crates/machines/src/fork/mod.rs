@@ -125,7 +125,6 @@ impl Forks {
         check_terms(caller, &request.terms, request.count)?;
         check_limits(&request)?;
         first_command::check(&mut request)?;
-        self.check_members_run_programs(&request)?;
         if let ForkSource::Machine(given) = &mut request.from {
             if !request.terms.networks.is_empty() {
                 let remedy = "take a snapshot of the machine, and join the network in a fork of that";

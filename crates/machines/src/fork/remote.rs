@@ -11,7 +11,6 @@ use std::time::Duration;
 use api::Caller;
 use api::wire::{ErrorBody, ForkAnswer, ForkRequest};
 use control::place::FETCHES_FIRST;
-use control::state::format::WITH_KEY_REMOVAL;
 use membership::capacity::ROOM_TIMEOUT;
 use membership::forward::{read_whole, send_on};
 use membership::peers::{self, CallError};
@@ -37,10 +36,10 @@ impl Elevated {
     }
 }
 
-/// Returns whether a member can open an image by a provisional digest. That came in the same release as this log format. A node
-/// without userfaultfd copies images into its store, which takes only ordinary manifests.
+/// Returns whether a member can open an image by a provisional digest. A node without userfaultfd copies images into its store,
+/// which takes only ordinary manifests.
 pub(crate) fn opens_provisional(state: &control::State, node: NodeId) -> bool {
-    state.nodes.get(&node).is_some_and(|node| node.reads(WITH_KEY_REMOVAL) && !node.facts.labels.contains_key(FETCHES_FIRST))
+    state.nodes.get(&node).is_some_and(|node| !node.facts.labels.contains_key(FETCHES_FIRST))
 }
 
 /// Sends a fork to another member. The inner `Err` is the error in that member's response.

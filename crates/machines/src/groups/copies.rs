@@ -247,7 +247,7 @@ impl Copies {
         let allows_provisional = opens_provisional(&state, node);
         let offer = self.local.host().run_mutating(move |service| service.offer_capture(&capture, allows_provisional)).await?;
 
-        self.forks.share_volumes(&state, &offer, node).await?;
+        self.forks.share_volumes(&offer, node).await?;
         member.lend(node, ImageKey { tenant: offer.view.image.facts.tenant.clone(), digest: offer.digest });
         Ok(offer)
     }

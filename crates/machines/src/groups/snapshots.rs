@@ -33,7 +33,7 @@ use super::blueprint::Blueprint;
 use super::copies::{Copies, CopyRequest, Source, count_machines, is_unanswered};
 use crate::batch;
 use crate::fork::{Forks, LOAD_POLL_INTERVAL, LOAD_TIMEOUT, is_not_loaded};
-use crate::networks::{Unit, change_record, check_upgraded};
+use crate::networks::{Unit, change_record};
 
 /// The start of the keys of snapshots among a tenant's records.
 const KEY_PREFIX: &str = "farfork.group-snapshot/";
@@ -139,7 +139,6 @@ impl GroupSnapshots {
         }
 
         let state = self.local.member()?.read().await?;
-        check_upgraded(&state)?;
         if state.records.values.contains_key(&(name.tenant.clone(), key_of(&name))) {
             return Err(name_taken(&name));
         }

@@ -148,8 +148,9 @@ impl<'a> Pair<'a> {
     }
 
     fn unlinked_merge(&self, since: Uuid) -> Option<String> {
-        history::has_unlinked_merge(self.theirs, self.ours, since)
-            .then(|| format!("a side was merged before, and an older node has not kept the new ancestor; {CONSEQUENCE}"))
+        history::has_unlinked_merge(self.theirs, self.ours, since).then(|| {
+            format!("a side was merged before by a version of farfork that did not keep the new ancestor; {CONSEQUENCE}")
+        })
     }
 }
 

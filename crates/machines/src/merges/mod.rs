@@ -305,16 +305,12 @@ impl Merges {
         let marked = if node == self.local.id() {
             Some(self.mark_here(id).await?)
         } else {
-            self.histories.send_history_request(node, &HistoryRequest::Mark(id)).await.ok().flatten()
+            self.histories.send_history_request(node, &HistoryRequest::Mark(id)).await?
         };
-        if let Some(record) = marked {
-            let mut history = history_in(&record);
-            let state = history.events.pop().map_or_else(Uuid::now_v7, |event| event.id);
-            return Ok((history, state));
-        }
-        // An older node does not know that request.
-        let record = self.histories.send_history_request(node, &HistoryRequest::Describe(id.to_string(), None)).await?;
-        Ok((history_in(&record.ok_or_else(|| NodeError::UnknownMachine { id: id.to_string() })?), Uuid::now_v7()))
+
+        let mut history = history_in(&marked.ok_or_else(|| NodeError::UnknownMachine { id: id.to_string() })?);
+        let state = history.events.pop().map_or_else(Uuid::now_v7, |event| event.id);
+        Ok((history, state))
     }
 
     /// Returns a machine's record, with one more event in its history.
@@ -326,7 +322,7 @@ impl Merges {
         Ok(record)
     }
 
-    /// Adds a merge to the history of its target. Without `merged`, or on an older node, that is only the event.
+    /// Adds a merge to the history of its target. Without `merged`, that is only the event.
     async fn record_merge(
         &self,
         node: types::NodeId,
@@ -338,15 +334,11 @@ impl Merges {
             return self.record_merge_here(event, &effects, merged).await;
         }
 
-        let mut result = Ok(());
-        if let Some(merged) = merged {
-            let request = HistoryRequest::AddMerge(event.clone(), effects.clone(), Box::new(merged));
-            result = self.histories.send_history_request(node, &request).await.map(drop);
-            if result.is_ok() {
-                return result;
-            }
-        }
-        self.histories.send_history_request(node, &HistoryRequest::AddEvent(event, effects)).await.and(result)
+        let request = match merged {
+            Some(merged) => HistoryRequest::AddMerge(event, effects, Box::new(merged)),
+            None => HistoryRequest::AddEvent(event, effects),
+        };
+        self.histories.send_history_request(node, &request).await.map(drop)
     }
 
     /// Adds a merge to the history of a machine of this node.
@@ -388,7 +380,7 @@ impl Merges {
     ) -> Result<(), OperationError> {
         let machine = self.local.machine(id)?;
         let is_member = self.local.member().is_ok();
-        if is_member && !self.histories.state_with_histories().await?.histories.has_room_for_merge_state(&machine.tenant) {
+        if is_member && !self.histories.read_state().await?.histories.has_room_for_merge_state(&machine.tenant) {
             let message = format!("tenant {} is close to its limit on checkpoints", machine.tenant);
             let remedy = "remove checkpoints that are no longer needed (farfork checkpoint --remove)";
             return Err(OperationError::new(ErrorCode::QuotaExceeded, message, remedy));

@@ -26,9 +26,8 @@ use api::wire::{CreateNetworkRequest, Network, NetworkJoin, NetworkMember, Netwo
 use api::{Caller, ErrorCode, NetworkName};
 use control::State;
 use control::command::{Command, Refusal};
-use control::state::format::WITH_KEY_REMOVAL;
 use control::state::{Life, RecordChange};
-use membership::placing::{check_format, name_of};
+use membership::placing::name_of;
 use membership::{ClusterError, LocalNode, OperationError};
 use node::NodeError;
 use node::clock::unix_ms;
@@ -127,7 +126,8 @@ impl Networks {
             let message = format!("the name of network {name} is too long for DNS");
             return Err(OperationError::new(ErrorCode::BadRequest, message, "use at most 63 characters"));
         }
-        check_upgraded(&*self.local.member()?.read().await?)?;
+        // Without a quorum, this fails with the certainty that nothing has changed.
+        self.local.member()?.read().await?;
 
         let stored = Stored { is_internal: request.is_internal, created_unix_ms: unix_ms(std::time::SystemTime::now()) };
         let value = serde_json::to_string(&stored).expect("a network serializes to JSON");
@@ -301,7 +301,6 @@ impl Networks {
         arrivals: Arrivals<'_>,
     ) -> Result<Admission, OperationError> {
         let member = self.local.member()?;
-        check_upgraded(&member.consensus.stale())?;
         let reservation = self.reserve_start(&request).await?;
 
         // A member that runs here already keeps all others on this node, and keeps its networks from being removed.
@@ -486,11 +485,6 @@ pub(crate) fn parse_name(caller: &Caller, given: &str) -> Result<NetworkName, Op
 pub(crate) fn parse_any_name(caller: &Caller, given: &str) -> Result<NetworkName, OperationError> {
     let is_dockers = !given.is_empty() && given.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte));
     if is_dockers { parse_name(caller, &api::rules::docker_name(given)) } else { parse_name(caller, given) }
-}
-
-/// Older nodes cannot read the records of paused members.
-pub(crate) fn check_upgraded(state: &State) -> Result<(), ClusterError> {
-    check_format(state, WITH_KEY_REMOVAL, "private networks")
 }
 
 fn find<'a>(state: &'a State, name: &NetworkName) -> Result<(&'a Secret, Stored), OperationError> {

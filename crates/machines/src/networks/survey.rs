@@ -290,7 +290,6 @@ impl Surveyor {
             let can_have_members = state.nodes.get(&node).is_some_and(|node| node.facts.labels.contains_key(NETWORK));
             match response {
                 Ok(Ok(uses)) => drop(survey.uses.insert(node, uses)),
-                Ok(Err(error)) if error.is_unknown_route() => {}
                 _ if !can_have_members || member.has_stopped_empty(node) => {}
                 _ => survey.silent.push(node),
             }

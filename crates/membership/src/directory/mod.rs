@@ -18,7 +18,6 @@ use std::time::Duration;
 
 use api::wire::Machine;
 use control::state::Life;
-use control::state::format::WITH_CATALOG;
 use futures_util::future::join_all;
 use node::clock::unix_ms;
 use serde::{Deserialize, Serialize};
@@ -76,7 +75,7 @@ pub enum DirectoryRequest {
     FindLost(u32),
     /// List the running and the lost machines of a node.
     OfNode(NodeId),
-    /// Record that the sender has lost these machines in a stop. Released versions refuse this.
+    /// Record that the sender has lost these machines in a stop.
     AddLost(Vec<Entry>),
 }
 
@@ -125,12 +124,12 @@ impl Membership {
         self.ask_directory(leader, DirectoryRequest::Find(digits), FIND_TIMEOUT).await.unwrap_or_default().nodes
     }
 
-    /// Returns the voters that are up and keep a directory, each with its incarnation.
+    /// Returns the voters that are up, each with its incarnation.
     #[must_use]
     pub fn directory_nodes(&self) -> Vec<(NodeId, u64)> {
         let state = self.consensus.stale();
         let voters = self.consensus.voters().into_iter().filter_map(|voter| Some((voter, state.nodes.get(&voter)?)));
-        let able = voters.filter(|(_, node)| node.life == Life::Up && node.reads(WITH_CATALOG));
+        let able = voters.filter(|(_, node)| node.life == Life::Up);
         able.map(|(voter, node)| (voter, node.incarnation)).collect()
     }
 

@@ -61,7 +61,7 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
         engine.host().map(|host| default_model(host, settings.default_cpu_model, model_of_cluster.as_deref()));
     let service = Service::start(engine, Some(network));
     if cluster.is_none() && !settings.labels.is_empty() {
-        tracing::warn!("--label has no effect: this node is not in a cluster");
+        tracing::warn!("--node-label has no effect: this node is not in a cluster");
     }
     if cluster.is_none() && settings.preserve_timeout.is_some() {
         tracing::warn!("--on-stop preserve has no effect: this node is not in a cluster");

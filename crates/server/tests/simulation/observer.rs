@@ -8,7 +8,7 @@ use control::catalog::{COPIES, File, Kind, NamedImage};
 use control::state::OutputGroup;
 use control::{Command, CommandResponse, State};
 use coordinator::executor::Interfaces;
-use types::{Digest, FullName, MachineId, NodeId};
+use types::{Digest, FullName, NodeId};
 
 use crate::network::IDLE_TIMEOUT;
 use crate::scheduler::now;
@@ -188,10 +188,5 @@ impl Storage for Observer {
 impl Peers for Observer {
     fn confirm_copy(&self, node: NodeId, image: NamedImage) -> Reply<'_, bool> {
         if self.has(Bug::TrimsUnconfirmed) { Box::pin(async { Ok(true) }) } else { self.inner.peers.confirm_copy(node, image) }
-    }
-
-    fn send_paused(&self, machine: MachineId, nodes: Vec<NodeId>) -> Reply<'_, ()> {
-        self.world.violate(format!("machine {machine} was sent, although every node can fetch it"));
-        self.inner.peers.send_paused(machine, nodes)
     }
 }

@@ -8,10 +8,9 @@ use api::ErrorCode;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bucket::{Bucket, BucketError, Collected, Grace, Records, Walk};
-use control::state::format::WITH_CATALOG;
 use futures_util::future::try_join_all;
 use membership::peers::{Call, Message};
-use membership::placing::{check_format, name_of};
+use membership::placing::name_of;
 use membership::{Membership, OperationError};
 use node::NodeError;
 use node::volumes::mounted_versions;
@@ -138,7 +137,6 @@ fn collect(
 /// Removes the records that other nodes rely on. Fails unless all of them respond.
 async fn ask_nodes(member: &Membership, tenant: &Tenant, records: &mut Records) -> Result<(), OperationError> {
     let state = member.read().await?;
-    check_format(&state, WITH_CATALOG, "collections of the bucket")?;
     let call = Call::of(&UnusedRequest { tenant: tenant.clone(), records: BASE64_STANDARD.encode(records.encode()) });
     let ask = async |node| {
         let response = tokio::select! {

@@ -9,7 +9,6 @@ use std::time::Duration;
 use catalog::Scope;
 use control::catalog::names;
 use control::state::VolumeStep;
-use control::state::format::WITH_KEY_REMOVAL;
 use membership::OperationError;
 use types::{Digest, Tenant};
 
@@ -20,8 +19,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 impl LocalVolumes {
     /// Makes sure that the cluster knows those of these versions at which this node has frozen a writer.
     pub async fn record_frozen(&self, tenant: &Tenant, digests: &[Digest]) -> Result<(), OperationError> {
-        // Until all nodes are upgraded, a writer is frozen only for a move or a pause, which publishes its version.
-        if digests.is_empty() || self.member.consensus.stale().node_older_than(WITH_KEY_REMOVAL).is_some() {
+        if digests.is_empty() {
             return Ok(());
         }
 

@@ -12,9 +12,8 @@ use api::ErrorCode;
 use api::wire::{Terms, VolumeMount};
 use catalog::Scope;
 use control::catalog::names;
-use control::state::{self, ImageKey, VolumeStep, format};
-use membership::placing::check_format;
-use membership::{ClusterError, OperationError};
+use control::state::{self, ImageKey, VolumeStep};
+use membership::OperationError;
 use node::NodeError;
 use node::settings::Record;
 use node::volumes::Volume;
@@ -27,11 +26,6 @@ use super::publish::find;
 const READ_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 impl LocalVolumes {
-    /// Checks that all nodes can follow a lock from one node to another.
-    pub fn check_handover(&self) -> Result<(), ClusterError> {
-        check_format(&self.member.consensus.stale(), format::WITH_CATALOG, "moving the writers of volumes")
-    }
-
     /// Copies the volumes that a machine of another node writes to. Fetches only what the store lacks.
     pub async fn copy_written(&self, terms: &Terms) -> Result<(), OperationError> {
         for (name, _) in written(terms)? {
@@ -69,9 +63,6 @@ impl LocalVolumes {
 
     /// Publishes the writes of a machine that this node has saved.
     pub async fn publish_saved(&self, record: &Record) -> Result<(), OperationError> {
-        if !record.written_versions.is_empty() {
-            self.check_handover()?;
-        }
         self.publish_locked(record.id).await
     }
 

@@ -18,9 +18,9 @@ use api::{Caller, Denied, ErrorCode};
 use catalog::{Executor, Scope};
 use control::State;
 use control::command::Refusal;
-use control::state::{self, Life, VolumeStep, format};
+use control::state::{self, Life, VolumeStep};
 use membership::background::supervise;
-use membership::placing::{check_format, name_of};
+use membership::placing::name_of;
 use membership::{ClusterError, LocalNode, Membership, OperationError};
 use node::NodeError;
 use node::engine::named::Archive;
@@ -89,7 +89,6 @@ impl Volumes {
             return Err(OperationError::Invalid(message.to_owned()));
         }
         let state = self.local.member()?.read().await?;
-        check_format(&state, format::WITH_VOLUMES, "volumes")?;
         if state.volumes.get(&name).is_some() {
             return Err(ClusterError::from(Refusal::VolumeExists(name.name)).into());
         }
@@ -220,11 +219,10 @@ impl Volumes {
     /// Checks that a machine can be frozen for a branch, a snapshot or a checkpoint.
     ///
     /// # Errors
-    /// Fails if the machine writes to a volume, and the cluster has no quorum or an older node.
+    /// Fails if the machine writes to a volume, and the cluster has no quorum.
     pub async fn check_copyable(&self, machine: &Machine) -> Result<(), OperationError> {
         if machine.writes_to_volume() {
-            let state = self.local.member()?.read().await?;
-            check_format(&state, format::WITH_KEY_REMOVAL, "copies of machines that write to volumes")?;
+            self.local.member()?.read().await?;
         }
         Ok(())
     }

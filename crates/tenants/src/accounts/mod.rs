@@ -24,7 +24,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use control::quota::{Amounts, Exceeded, Holdings};
-use control::state::format::WITH_TENANTS;
 use control::state::{Life, Quota, Resources};
 use membership::Membership;
 use membership::capacity::ROOM_TIMEOUT;
@@ -455,8 +454,8 @@ impl Accounts {
         let call = &Call::of(&Survey { tenant: tenant.clone(), purpose });
         let timeout = self.member.timing.stretch(SURVEY_TIMEOUT);
         let ask = |node: NodeId| async move {
-            let is_able = state.nodes.get(&node).is_some_and(|of| of.life == Life::Up && of.reads(WITH_TENANTS));
-            (node, if is_able { self.member.call(node, call, timeout).await.ok() } else { None })
+            let is_up = state.nodes.get(&node).is_some_and(|of| of.life == Life::Up);
+            (node, if is_up { self.member.call(node, call, timeout).await.ok() } else { None })
         };
         let responses = futures_util::future::join_all(self.member.others().into_iter().map(ask)).await;
         let account = self.account(tenant);

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use control::quota::Amounts;
 use control::state::Life;
-use control::state::format::WITH_CATALOG;
 use futures_util::future::{BoxFuture, join_all};
 use membership::peers::Call;
 use parking_lot::Mutex;
@@ -82,8 +81,7 @@ impl Totals {
 impl Accounts {
     /// Publishes this node's report, and returns the leader with its sum of all others. `None` if there is no leader that can tell.
     pub(super) async fn exchange(self: &Arc<Self>, tenant: &Tenant, allowances: Allowances) -> Option<(NodeId, Report)> {
-        let state = self.member.consensus.stale();
-        let leader = self.member.consensus.leader().filter(|_| state.node_older_than(WITH_CATALOG).is_none());
+        let leader = self.member.consensus.leader();
         let report = self.next_report(tenant);
         self.publish(tenant, report, leader).await;
         let sum = self.send(leader?, tenant, Purpose::Exchange(self.member.node(), Box::new(report), allowances)).await;

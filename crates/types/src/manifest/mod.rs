@@ -10,8 +10,8 @@
 //! A head is encoded as a frame: magic, version, length, postcard body. Postcard is positional, so each version has its own
 //! decoder. Version 2 is the version 1 body followed by the guest's CPUID entries. Version 3 has the same body, and allows a
 //! disk above 32 GiB and a head of up to 256 KiB; version 4 more than 8 vCPUs and 320 KiB. Version 5 is a
-//! [volume](crate::volume): one disk without a machine. A head is written in the oldest version that can express it, so that existing
-//! images keep their digest and older nodes can read most new images.
+//! [volume](crate::volume): one disk without a machine. A head's content determines its version, which is the lowest that
+//! can express it. An image therefore has one digest, whichever build has encoded it.
 //!
 //! Decoding also **validates**: the result has passed every host-independent check, and no allocation exceeds the input.
 

@@ -198,7 +198,7 @@ impl MachineState {
         encoded.expect("plain data")
     }
 
-    /// Returns the oldest format that can hold the state.
+    /// Returns the lowest version that can hold the state. The content must determine it, because it is part of an image's digest.
     fn version(&self) -> u16 {
         if self.volumes == Layout::default() {
             VERSION

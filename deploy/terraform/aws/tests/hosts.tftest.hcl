@@ -159,7 +159,7 @@ run "workers" {
     error_message = "the workers should be spot instances"
   }
   assert {
-    condition     = strcontains(base64decode(aws_launch_template.workers["farfork"].user_data), "--preserve-timeout 90s --label pool=spot")
+    condition     = strcontains(base64decode(aws_launch_template.workers["farfork"].user_data), "--preserve-timeout 90s --node-label pool=spot")
     error_message = "the workers lack their flags"
   }
   assert {

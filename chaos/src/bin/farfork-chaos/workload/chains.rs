@@ -240,7 +240,7 @@ async fn remove_checkpoint(cluster: &Cluster, asked: usize, checkpoint: &Checkpo
 }
 
 async fn fork_child(cluster: &Cluster, asked: usize, source: ForkSource, on: usize) -> Result<String, Failure> {
-    let (mut children, _) = fork_from(cluster, asked, source, on, 1, Vec::new()).await?;
+    let mut children = fork_from(cluster, asked, source, on, 1, Vec::new()).await?;
     children.pop().ok_or_else(|| Failure::Violation("a fork returned neither a machine nor an error".to_owned()))
 }
 

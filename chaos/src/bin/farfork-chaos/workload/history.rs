@@ -32,7 +32,7 @@ impl Workload {
         }
         let machine = fork(cluster, from, &template.name, from).await?;
         let written = exec(cluster, from, &machine, WRITE).await?;
-        let (branches, _) = fork_from(cluster, from, ForkSource::Machine(machine.clone()), to, 1, Vec::new()).await?;
+        let branches = fork_from(cluster, from, ForkSource::Machine(machine.clone()), to, 1, Vec::new()).await?;
         let claim = async |host: usize, id: &String| {
             let (path, request) =
                 (format!("/v1/machines/{id}/claims"), ClaimRequest { key: "effect".to_owned(), result: None });

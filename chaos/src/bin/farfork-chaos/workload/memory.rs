@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use api::client::{ClientError, RawClient};
 use api::wire::{ForkAnswer, ForkRequest, ForkSource, KillAnswer, KillRequest, MachineAnswer, Terms, VolumeMount};
 use tokio::time::timeout;
-use types::NodeId;
 
 use super::templates::Template;
 use super::{Failure, Workload, exec};
@@ -32,9 +30,9 @@ impl Workload {
         on: usize,
         then_on: usize,
     ) -> Result<(), Failure> {
-        let (parent, on) = fork_one(cluster, on, &template.name, on).await?;
+        let parent = fork(cluster, on, &template.name, on).await?;
         let written = exec(cluster, on, &parent, WRITE).await?;
-        let (children, _) = fork_from(cluster, on, ForkSource::Machine(parent.clone()), then_on, CHILDREN, Vec::new()).await?;
+        let children = fork_from(cluster, on, ForkSource::Machine(parent.clone()), then_on, CHILDREN, Vec::new()).await?;
         page_out(cluster, then_on, &children[0]).await?;
         page_out(cluster, on, &parent).await?;
         if exec(cluster, on, &parent, READ_WRITTEN).await? != written {
@@ -70,25 +68,11 @@ async fn page_out(cluster: &Cluster, host: usize, machine: &str) -> Result<(), F
 
 /// Forks one machine of a template.
 pub(super) async fn fork(cluster: &Cluster, asked: usize, template: &str, on: usize) -> Result<String, Failure> {
-    Ok(fork_one(cluster, asked, template, on).await?.0)
+    let mut children = fork_from(cluster, asked, ForkSource::Template(template.to_owned()), on, 1, Vec::new()).await?;
+    children.pop().ok_or_else(|| Failure::Violation("a fork returned neither a machine nor an error".to_owned()))
 }
 
-/// Like [`fork`], but also returns the host that the machine runs on. A node of the first release may choose a host other than
-/// `on`, and can branch only its own machines.
-async fn fork_one(cluster: &Cluster, asked: usize, template: &str, on: usize) -> Result<(String, usize), Failure> {
-    let (children, chosen) = fork_from(cluster, asked, ForkSource::Template(template.to_owned()), on, 1, Vec::new()).await?;
-    let child = children.into_iter().next();
-    let child = child.ok_or_else(|| Failure::Violation("a fork returned neither a machine nor an error".to_owned()))?;
-    let Some(chosen) = chosen else { return Ok((child, on)) };
-    let view = cluster.view(asked).await.map_err(|error| Failure::Refused(format!("{error:#}")))?;
-    let row = view.nodes.iter().find(|row| row.id == chosen);
-    let host = row.and_then(|row| cluster.hosts.iter().position(|host| host.name == row.name));
-    let host =
-        host.ok_or_else(|| Failure::Violation(format!("machine {child} runs on {chosen}, which is not in the cluster")))?;
-    Ok((child, host))
-}
-
-/// Forks, and returns the children's IDs. If the node is too old to accept `on`, also returns the first child's node.
+/// Forks, and returns the children's IDs.
 pub(super) async fn fork_from(
     cluster: &Cluster,
     asked: usize,
@@ -96,7 +80,7 @@ pub(super) async fn fork_from(
     on: usize,
     count: u64,
     volumes: Vec<VolumeMount>,
-) -> Result<(Vec<String>, Option<NodeId>), Failure> {
+) -> Result<Vec<String>, Failure> {
     let request = ForkRequest {
         count,
         network: cluster.has_guest_networks(),
@@ -104,27 +88,14 @@ pub(super) async fn fork_from(
         terms: Terms { volumes, ..Terms::default() },
         ..ForkRequest::of(from)
     };
-    let Ok(answer) = timeout(FORK_TIMEOUT, send_fork(&cluster.hosts[asked].client, request)).await else {
+    let Ok(answer) = timeout(FORK_TIMEOUT, cluster.hosts[asked].client.post::<ForkAnswer>("/v1/forks", &request)).await else {
         return Err(Failure::Violation(format!("a fork timed out after {} s", FORK_TIMEOUT.as_secs())));
     };
-    let (answer, chosen) = answer?;
+    let answer = answer?.value;
     if let Some(failure) = answer.failures.first() {
         return Err(Failure::Refused(format!("{}: {}", failure.code, failure.message)));
     }
-    Ok((answer.children.into_iter().map(|child| child.id.to_string()).collect(), chosen))
-}
-
-/// Sends a fork request. Nodes of farfork's first release reject a node name in `on`, so the request is then retried without
-/// `on`. In that case, also returns the node that the first child runs on, if the response names it.
-async fn send_fork(client: &RawClient, request: ForkRequest) -> Result<(ForkAnswer, Option<NodeId>), ClientError> {
-    match client.post("/v1/forks", &request).await {
-        Err(error) if error.body().code == "BAD_ADDRESS" && error.body().message.ends_with("is no HOST:PORT") => {
-            let answer = client.post::<ForkAnswer>("/v1/forks", &ForkRequest { on: None, ..request }).await?.value;
-            let chosen = answer.children.first().and_then(|child| child.node);
-            Ok((answer, chosen))
-        }
-        answer => Ok((answer?.value, None)),
-    }
+    Ok(answer.children.into_iter().map(|child| child.id.to_string()).collect())
 }
 
 pub(super) async fn kill(cluster: &Cluster, asked: usize, machines: &[&str]) -> Result<(), Failure> {
@@ -133,46 +104,5 @@ pub(super) async fn kill(cluster: &Cluster, asked: usize, machines: &[&str]) -> 
     match answer.failures.first() {
         Some(failure) => Err(Failure::Refused(format!("{}: {}", failure.code, failure.message))),
         None => Ok(()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::io::{BufRead, BufReader, Read, Write};
-    use std::os::unix::net::UnixListener;
-
-    use api::client::Target;
-    use serde_json::{Value, json};
-
-    use super::*;
-
-    /// Refuses the next request, and returns its body.
-    fn refuse(listener: &UnixListener, code: &str, message: &str) -> Value {
-        let mut stream = BufReader::new(listener.accept().unwrap().0);
-        let head = stream.by_ref().lines().map(Result::unwrap).take_while(|line| !line.is_empty());
-        let length = head.filter_map(|line| line.strip_prefix("content-length: ")?.parse().ok()).last().unwrap();
-        let asked = serde_json::from_reader(stream.by_ref().take(length)).unwrap();
-        let body = json!({"error": {"code": code, "message": message, "remedy": ""}}).to_string();
-        write!(
-            stream.get_mut(),
-            "HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
-            body.len()
-        )
-        .unwrap();
-        asked
-    }
-
-    #[tokio::test]
-    async fn fork_is_retried_without_a_node_name_on_the_first_release() {
-        let directory = tempfile::tempdir().unwrap();
-        let socket = directory.path().join("socket");
-        let listener = UnixListener::bind(&socket).unwrap();
-        let node = std::thread::spawn(move || {
-            [refuse(&listener, "BAD_ADDRESS", "\"node-1\" is no HOST:PORT"), refuse(&listener, "NO_QUORUM", "")]
-        });
-        let request = serde_json::from_value(json!({"from": {"template": "t"}, "on": "node-1"})).unwrap();
-        let refused = send_fork(&RawClient::new(Target::Socket(socket)), request).await.unwrap_err();
-        assert_eq!(refused.body().code, "NO_QUORUM");
-        assert_eq!(node.join().unwrap().map(|asked| asked["on"].clone()), [json!("node-1"), Value::Null]);
     }
 }

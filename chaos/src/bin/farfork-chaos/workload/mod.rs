@@ -66,14 +66,6 @@ pub(crate) enum Failure {
     Violation(String),
 }
 
-impl Failure {
-    /// Whether a node that runs farfork's first release refused an image from a newer release, which is correct behaviour. The
-    /// first release has no error code for this, so the check matches a message that no later release uses.
-    fn is_of_first_release(&self) -> bool {
-        matches!(self, Self::Refused(what) if what.contains("this farfork reads versions 1 to 1:"))
-    }
-}
-
 /// Results of a round's workload.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Outcome {
@@ -276,7 +268,6 @@ impl Outcome {
     }
 
     fn note(&mut self, failure: Failure, must_work: bool) {
-        let must_work = must_work && !failure.is_of_first_release();
         match failure {
             Failure::Violation(what) => self.violations.push(what),
             Failure::Refused(what) if must_work => {
@@ -303,24 +294,4 @@ async fn exec(cluster: &Cluster, host: usize, machine: &str, script: &str) -> Re
     }
     let stderr = String::from_utf8_lossy(&output.stderr);
     Err(Failure::Refused(format!("exec: {}", stderr.lines().next().unwrap_or("the program failed without a message"))))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_first_release_may_refuse_an_image_version() {
-        let refusal = |known: u16| {
-            let version = known + 1;
-            let why =
-                format!("the manifest has version {version}; this farfork reads versions 1 to {known}: use a newer farfork");
-            Err(Failure::Refused(format!("REFUSED: {why}")))
-        };
-        let mut outcome = Outcome::default();
-        outcome.note_all([refusal(1)], true);
-        assert_eq!((outcome.violations.len(), outcome.refusals.len()), (0, 1));
-        outcome.note_all([refusal(2), refusal(10)], true);
-        assert_eq!((outcome.violations.len(), outcome.refusals.len()), (2, 1));
-    }
 }

@@ -40,7 +40,7 @@ impl Workload {
     /// Builds a template on a node.
     pub(super) async fn build(&self, cluster: &Cluster, host: usize, round: u32) -> Result<(), Failure> {
         let name = format!("{}{round}", prefix(&self.run));
-        let mut build = vec!["template", "build", &name, "--memory", "64MiB", "--warm", WARM];
+        let mut build = vec!["template", "build", &name, "--ram", "64MiB", "--warm", WARM];
         build.extend(cluster.has_guest_networks().then_some("--network"));
         let output = cluster.command(host, &build, BUILD_TIMEOUT * cluster.slowness).await;
         let output = output.map_err(|error| Failure::Violation(format!("`farfork template build`: {error:#}")))?;
@@ -59,10 +59,7 @@ impl Workload {
         for name in self.names(|template| template.sums.is_empty()) {
             let mut all = Vec::new();
             for host in 0..cluster.hosts.len() {
-                let child = match memory::fork(cluster, host, &name, host).await {
-                    Err(failure) if failure.is_of_first_release() => continue,
-                    child => child?,
-                };
+                let child = memory::fork(cluster, host, &name, host).await?;
                 let text = exec(cluster, host, &child, "cat /sums").await?;
                 memory::kill(cluster, host, &[&child]).await?;
                 all.push(text.lines().map(str::to_owned).collect::<Vec<String>>());

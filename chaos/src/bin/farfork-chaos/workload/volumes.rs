@@ -60,7 +60,7 @@ impl Workload {
         self.kill_writer(cluster, writes_on).await?;
         let start = async |from: ForkSource, asked: usize, on: usize, mode: Option<VolumeMode>| {
             let mounts = mode.map(|mode| VolumeMount { name: name(&self.run), path: "/v".to_owned(), mode });
-            let (mut children, _) = fork_from(cluster, asked, from, on, 1, Vec::from_iter(mounts)).await?;
+            let mut children = fork_from(cluster, asked, from, on, 1, Vec::from_iter(mounts)).await?;
             children.pop().ok_or_else(|| Failure::Violation("a fork returned neither a machine nor an error".to_owned()))
         };
         let from = || ForkSource::Template(template.name.clone());

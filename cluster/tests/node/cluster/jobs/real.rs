@@ -110,7 +110,7 @@ fn holder_dies(name: &str, replicas: u8) -> (Value, Vec<Value>) {
     }
     // This node fetches pages only on demand.
     cluster.crash(2);
-    cluster.start_with(2, &["--no-stream", "--no-replay", "--label", "lazy=yes"]);
+    cluster.start_with(2, &["--no-stream", "--no-replay", "--node-label", "lazy=yes"]);
     eventually("the node is up again", || cluster.row(0, 2)["life"] == "up");
     cluster.node(0).json(&["node", "uncordon", "node-2"]);
     let request = with(

@@ -1,6 +1,5 @@
 //! The first member of a new cluster.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +7,7 @@ use consensus::{Consensus, Disk, Executor, Member};
 use control::Timing;
 use control::command::Command;
 use control::place::Load;
+use control::state::format::{LOG_FORMAT, NEWEST};
 use control::state::{NodeFacts, Resources, Role};
 
 use super::clients::cpu;
@@ -32,7 +32,7 @@ async fn heartbeat_from_before_the_bootstrap_is_that_of_a_voter() {
         name: types::Name::parse("first").unwrap(),
         address: ADDRESS.parse().unwrap(),
         profile: cpu(),
-        labels: BTreeMap::new(),
+        labels: [(LOG_FORMAT.to_owned(), NEWEST.to_string())].into(),
         capacity: Resources { memory_bytes: 1 << 30, cpu_millis: 1000, machines: 1 },
     };
     consensus.propose(None, Command::Register { node, incarnation: 1, facts, images: Vec::new() }, TIMEOUT).await.unwrap();

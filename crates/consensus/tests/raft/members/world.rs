@@ -9,6 +9,7 @@ use std::time::Duration;
 use consensus::{Consensus, Disk, Executor, Lane, Member, Peer, Transport, TransportError};
 use control::Timing;
 use control::command::Command;
+use control::state::format::{LOG_FORMAT, NEWEST};
 use control::state::{Life, NodeFacts, Resources};
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -139,7 +140,7 @@ async fn start(host: Rc<Host>, members: usize, flaw: Option<Flaw>, history: Arc<
         name: types::Name::parse(&name_of(host.number)).unwrap(),
         address: address(host.number).parse()?,
         profile: clients::cpu(),
-        labels: std::collections::BTreeMap::new(),
+        labels: [(LOG_FORMAT.to_owned(), NEWEST.to_string())].into(),
         capacity: Resources { memory_bytes: 1 << 40, cpu_millis: 1 << 20, machines: 1 << 40 },
     };
     let node = host.node();

@@ -258,18 +258,10 @@ fn busy_node_sends_a_child_to_an_idle_holder() {
 }
 
 #[test]
-fn older_nodes_and_nodes_without_userfaultfd_get_ordinary_digests() {
-    use control::state::format::{LOG_FORMAT, NEWEST, WITH_CATALOG};
-
+fn nodes_without_userfaultfd_get_ordinary_digests() {
     let mut state = cluster(&[1]);
-    let mut label = |number: u8, name: &str, value: String| {
-        state.nodes.get_mut(&id(number)).unwrap().facts.labels.insert(name.to_owned(), value);
-    };
-    label(1, LOG_FORMAT, NEWEST.to_string());
-    label(2, LOG_FORMAT, WITH_CATALOG.to_string());
-    label(3, LOG_FORMAT, NEWEST.to_string());
-    label(3, control::place::FETCHES_FIRST, "yes".to_owned());
+    state.nodes.get_mut(&id(2)).unwrap().facts.labels.insert(control::place::FETCHES_FIRST.to_owned(), "yes".to_owned());
 
-    let opens = [1, 2, 3, 4].map(|number| crate::fork::opens_provisional(&state, id(number)));
-    assert_eq!(opens, [true, false, false, false]);
+    let opens = [1, 2].map(|number| crate::fork::opens_provisional(&state, id(number)));
+    assert_eq!(opens, [true, false]);
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use api::wire::RecordChange;
 use consensus::{Peer, wire};
-use control::state::format::{LOG_FORMAT, NEWEST, WITH_CATALOG};
+use control::state::format::{LOG_FORMAT, NEWEST};
 use control::{Command, CommandResponse};
 use futures_util::future::try_join_all;
 use serde_json::json;
@@ -20,20 +20,12 @@ const ROUNDS: usize = 12;
 /// Margin for the cluster's own activity. The keys of all rounds take ten times as much.
 const GROWTH_BYTES_MAX: usize = 2 << 10;
 
-/// Checks that changes do not enlarge the snapshot that a joining node gets, unless a member is too old to remove their keys.
-/// Once keys have been removed, no such member may register.
+/// Checks that changes do not enlarge the snapshot that a joining node gets, and that no node of another log format registers.
 pub(super) async fn change_records(process: Arc<Process>) -> Outcome {
     let learner = process.world.process(3);
     let node = learner.node;
     learner.crash();
     sleep(SETTLE).await;
-
-    register(&process, node, WITH_CATALOG).await?;
-    change_and_measure(&process).await?;
-    let keys = process.state().keys.len();
-    if keys < RECORDS * ROUNDS {
-        return Err(format!("keys were removed despite an older member: there are {keys}"));
-    }
 
     register(&process, node, NEWEST).await?;
     let before = change_and_measure(&process).await?;
@@ -42,10 +34,11 @@ pub(super) async fn change_records(process: Arc<Process>) -> Outcome {
         return Err(format!("a snapshot had {before} bytes, and has {after} after more changes"));
     }
 
-    expect_refusal(register(&process, node, WITH_CATALOG).await, "Forbidden")
+    expect_refusal(register(&process, node, NEWEST - 1).await, "Forbidden")?;
+    expect_refusal(register(&process, node, NEWEST + 1).await, "Forbidden")
 }
 
-/// Registers a new incarnation of a stopped node, with the log format of a release.
+/// Registers a new incarnation of a stopped node, with a log format.
 async fn register(process: &Process, node: NodeId, format: u8) -> Outcome {
     let mut known = process.state().nodes[&node].clone();
     known.facts.labels.insert(LOG_FORMAT.to_owned(), format.to_string());

@@ -355,7 +355,7 @@ impl<const VOLUMES: bool> VirtioDevice for Disk<VOLUMES> {
     const ID: u32 = 2;
     const QUEUES: &'static [u16] = &[128];
     const FEATURES: u64 = F_SEG_MAX | F_FLUSH | F_DISCARD | F_WRITE_ZEROES;
-    // Earlier releases refuse a state with this feature. Without it they run the image, and answer its discards as unsupported.
+    // The format of a saved state does not include this feature. Discards are served whether or not it is set.
     const UNSAVED_FEATURES: u64 = F_DISCARD;
 
     fn config(&self) -> Vec<u8> {

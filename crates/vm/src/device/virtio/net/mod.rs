@@ -236,8 +236,7 @@ impl VirtioDevice for Net {
     const ID: u32 = 1;
     const QUEUES: &'static [u16] = &[256, 256];
     const FEATURES: u64 = F_MAC | F_STATUS | OFFLOADS;
-    // Earlier releases refuse a state with these features. They ignore the device's own state, and deliver plain frames, which
-    // every driver accepts.
+    // In the format of a saved state, these features are part of the device's own state.
     const UNSAVED_FEATURES: u64 = OFFLOADS;
 
     fn negotiated(&mut self, features: u64) {
