@@ -87,6 +87,24 @@ test("Ctrl+C interrupts only while no text is selected", async () => {
   assert.equal(await typed(), "\x03");
 });
 
+test("a terminal that shrinks while hidden follows its output when shown again", async () => {
+  await openEmulator();
+  await showOutput(`${"line\r\n".repeat(200)}before`, "before");
+  await page.locator(".console").evaluate(async (element) => {
+    const nextFrames = () => new Promise((resolve) => setTimeout(() => requestAnimationFrame(resolve), 100));
+    const height = element.clientHeight;
+    element.hidden = true;
+    await nextFrames();
+
+    element.style.flex = `0 0 ${height / 2}px`;
+    element.hidden = false;
+    await nextFrames();
+  });
+
+  await page.evaluate(() => window.terminal.input("a"));
+  await showOutput("\r\nafter", "after");
+});
+
 test("a swipe scrolls the terminal", async () => {
   await openEmulator();
   await showOutput(`${"\r\n".repeat(200)}the end`, "the end");

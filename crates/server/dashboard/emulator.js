@@ -50,7 +50,8 @@ await new Promise((resolve, reject) => {
 export class Emulator extends Terminal {
   #container;
   #fitAddon = new FitAddon();
-  #resizeObserver = new ResizeObserver(() => this.#fit());
+  /** @type {(IntersectionObserver | ResizeObserver)[]} */
+  #observers = [];
 
   /** @type {Uint8Array[]} */
   #backlog = [];
@@ -82,9 +83,7 @@ export class Emulator extends Terminal {
     this.open(container);
     this.#filterPastes();
     this.#scrollByTouch();
-
-    this.#fit();
-    this.#resizeObserver.observe(container);
+    this.#followContainerSize();
   }
 
   /** Shows a guest's output. @param {Uint8Array} bytes */
@@ -100,7 +99,7 @@ export class Emulator extends Terminal {
   dispose() {
     this.#backlog = [];
     this.#backlogBytes = 0;
-    this.#resizeObserver.disconnect();
+    for (const observer of this.#observers) observer.disconnect();
     super.dispose();
   }
 
@@ -116,9 +115,23 @@ export class Emulator extends Terminal {
     return bytes;
   }
 
-  #fit() {
-    // A hidden tab has no size.
-    if (this.#container.clientWidth > 0) this.#fitAddon.fit();
+  /**
+   * xterm.js stops rendering until its own `IntersectionObserver` reports it as visible, and loses its scroll position if
+   * it is resized before that. The observer here is created later, and so is called later.
+   */
+  #followContainerSize() {
+    let isVisible = true;
+    const fit = () => {
+      if (isVisible && this.#container.clientWidth > 0) this.#fitAddon.fit();
+    };
+    const visibility = new IntersectionObserver((entries) => {
+      isVisible = entries[entries.length - 1].isIntersecting;
+      fit();
+    });
+
+    this.#observers = [visibility, new ResizeObserver(fit)];
+    for (const observer of this.#observers) observer.observe(this.#container);
+    fit();
   }
 
   /** A handler that returns `true` keeps its sequence from xterm.js. */
