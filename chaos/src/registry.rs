@@ -1,7 +1,6 @@
 //! A container image registry on the loopback, with fault injection. It serves an OCI layout; every tag resolves to the
 //! layout's index.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -221,7 +220,7 @@ pub fn closed_port() -> (TcpSocket, SocketAddr) {
 async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, served: Arc<Served>) {
     let answers = service_fn(|request| {
         let served = Arc::clone(&served);
-        async move { Ok::<_, Infallible>(served.answer(request).await) }
+        async move { Ok::<_, !>(served.answer(request).await) }
     });
     // Ignore connection errors, because the injected faults break connections on purpose.
     let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), answers).await;
@@ -231,7 +230,7 @@ impl Served {
     async fn answer(&self, request: Request<Incoming>) -> HttpResponse {
         let text = |name| request.headers().get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
         let path = request.uri().path_and_query().map_or_else(String::new, ToString::to_string);
-        let from = text(header::RANGE).and_then(|range| range.strip_prefix("bytes=")?.strip_suffix('-')?.parse().ok());
+        let from = text(header::RANGE).and_then(|range| range.strip_circumfix("bytes=", '-')?.parse().ok());
         let (host, authorization) = (text(header::HOST).unwrap_or_default(), text(header::AUTHORIZATION));
         let accept = text(header::ACCEPT);
         let body = request.into_body().collect().await.map(|body| body.to_bytes()).unwrap_or_default();

@@ -13,7 +13,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("types", &[]),
     ("x86", &[]),
     ("report", &[]),
-    ("dockerfile", &[]),
+    ("dockerfile", &["agent"]),
     ("store", &["types"]),
     ("vm", &["types", "x86", "store"]),
     ("identity", &["types"]),

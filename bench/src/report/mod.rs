@@ -25,9 +25,9 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use comfy_table::{CellAlignment, Table, presets};
+use jiff::Timestamp;
 use procfs::{CpuInfo, Current};
 use serde::{Deserialize, Serialize};
-use time::OffsetDateTime;
 use vm::{Backend, Host};
 
 /// Column titles of a table of rows.
@@ -212,7 +212,7 @@ impl Row {
 impl Machine {
     /// Describes the commit, date and host of the run.
     fn provenance(&self) -> Result<String> {
-        let date = OffsetDateTime::from_unix_timestamp(i64::try_from(self.unix_time)?)?.date();
+        let date = Timestamp::from_second(i64::try_from(self.unix_time)?)?.strftime("%F");
         let quick = if self.quick { "with --quick " } else { "" };
         Ok(format!("{quick}at commit {}, {date}, on {}", self.commit, self.describe()))
     }

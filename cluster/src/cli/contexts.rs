@@ -137,7 +137,8 @@ impl Contexts {
 
     fn parse(bytes: Vec<u8>, path: &Path) -> Result<Self, ContextError> {
         let wrong = |line, field, why| ContextError::Malformed { path: path.to_owned(), line, field, why };
-        let text = decode(bytes).map_err(|error| wrong(error.line(), "the file".to_owned(), error.to_string()))?;
+        let text =
+            decode(&bytes).map_err(|error| wrong(error.line().unwrap_or(1), "the file".to_owned(), error.to_string()))?;
         // Parse errors never quote values from the file, because any value could be a token that was put in the wrong field.
         document::parse(&text, |_| false).map_err(|Wrong { line, field, why }| wrong(line, field, why))
     }

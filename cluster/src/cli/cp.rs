@@ -9,7 +9,7 @@ use std::path::{Component, Path, PathBuf};
 use std::process::ExitCode;
 
 use agent::archive::{pack, unpack_entry};
-use agent::protocol::{Failed, FromAgent, PIECE, REVISION_LONG, REVISION_SPAWN, ToAgent};
+use agent::protocol::{Failed, FromAgent, PIECE, ToAgent};
 use agent::sandbox::{FileOperation, FileOrder};
 use clap::Args;
 use rustix::io::Errno;
@@ -181,7 +181,7 @@ async fn renamed(guest: &mut guest::Guest, path: &str, is_directory: bool) -> Re
         return Ok(None);
     };
     // An older agent cannot describe a file.
-    if guest.revision().await? < REVISION_SPAWN {
+    if !guest.capabilities().await?.sandbox {
         return Ok(None);
     }
     let order = FileOrder { user: None, path: path.to_owned(), operation: FileOperation::Describe };
@@ -264,7 +264,7 @@ async fn get(id: &str, path: String, to: PathBuf, context: &Context) -> Result<(
 /// Returns the path to request for a source that may be a symbolic link, which the agent would pack as a link.
 async fn follow_source(guest: &mut guest::Guest, path: String) -> Result<String, GuestError> {
     // An older agent cannot describe a file.
-    if guest.revision().await? < REVISION_SPAWN {
+    if !guest.capabilities().await?.sandbox {
         return Ok(path);
     }
     let order = FileOrder { user: None, path: path.clone(), operation: FileOperation::Describe };
@@ -298,9 +298,8 @@ async fn get_into(mut guest: guest::Guest, path: String, to: &Path, destination:
     // Unpack only the file or directory with the requested name, whatever else the guest sends.
     let requested = requested_name(&path);
     let copy = to.join(&requested);
-    // An older agent does not support sparse files, and sends their holes as zeros.
-    let knows_holes = guest.revision().await? >= REVISION_LONG;
-    guest.sender.send(&if knows_holes { ToAgent::GetSparse { path } } else { ToAgent::Get { path } }).await?;
+    let request = agent::client::old_agents::archive_request(&mut guest, path).await?;
+    guest.sender.send(&request).await?;
     let (sender, receiver) = mpsc::channel::<Vec<u8>>(CHUNKS_BUFFERED);
     let archive = ChunkReader { receiver, piece: Vec::new(), at: 0 };
     let unpacking = tokio::task::spawn_blocking(move || match destination {

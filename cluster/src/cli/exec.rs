@@ -11,6 +11,7 @@ use rustix::termios::{OptionalActions, Termios};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
+use types::Backoff;
 use types::profile::{AVX_HINT, SIGILL, SIGILL_STATUS};
 use uuid::Uuid;
 
@@ -227,10 +228,9 @@ async fn forward_input(sender: mpsc::Sender<ToAgent>, tty: bool) -> Result<(), C
     }
     // End of input is not permanent on a terminal: each reader consumes one Ctrl-D at the start of a line, so repeat it.
     let mut keys = if is_line_whole { vec![END_OF_INPUT] } else { vec![b'\n', END_OF_INPUT] };
-    let mut wait = EOF_DELAY;
+    let mut backoff = Backoff::new(EOF_DELAY, EOF_DELAY_MAX);
     while sender.send(ToAgent::Stdin(std::mem::replace(&mut keys, vec![END_OF_INPUT]))).await.is_ok() {
-        tokio::time::sleep(wait).await;
-        wait = (wait * 2).min(EOF_DELAY_MAX);
+        tokio::time::sleep(backoff.next_delay()).await;
     }
     Ok(())
 }

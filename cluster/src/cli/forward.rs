@@ -4,7 +4,6 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::process::ExitCode;
 use std::str::FromStr;
 
-use agent::protocol::REVISION_SPAWN;
 use clap::Args;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -54,7 +53,7 @@ impl FromStr for Ports {
 
 pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<ExitCode, CliError> {
     let Arguments { id, ports } = arguments;
-    if guest::connect(id, context).await?.revision().await? < REVISION_SPAWN {
+    if !guest::connect(id, context).await?.capabilities().await?.sandbox {
         return Err(GuestError::Older("cannot forward ports").into());
     }
     let mut listeners = Vec::new();

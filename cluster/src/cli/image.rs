@@ -128,7 +128,7 @@ async fn change(
 }
 
 fn which(text: &str) -> Result<String, String> {
-    let name = text.strip_prefix(NAME_PREFIX).unwrap_or(text);
+    let name = text.trim_prefix(NAME_PREFIX);
     if ShortId::parse(text).is_ok() {
         return Ok(text.to_owned());
     }
@@ -138,7 +138,7 @@ fn which(text: &str) -> Result<String, String> {
 /// Resolves `text` to an image ID or to `name:NAME`. Text that could be either is looked up, and rejected if it is both.
 async fn id_or_name(text: &str, context: &Context) -> Result<String, CliError> {
     let Ok(id) = ShortId::parse(text) else {
-        return Ok(format!("{NAME_PREFIX}{}", text.strip_prefix(NAME_PREFIX).unwrap_or(text)));
+        return Ok(format!("{NAME_PREFIX}{}", text.trim_prefix(NAME_PREFIX)));
     };
     let images = context.client.list_images().await?.value;
     let is_id = images.images.iter().any(|image| id.matches(image.id.as_uuid()));
@@ -151,6 +151,7 @@ async fn id_or_name(text: &str, context: &Context) -> Result<String, CliError> {
                 message: format!("{text} is ambiguous: it matches both an image ID and a saved image's name"),
                 remedy: format!("give more digits of the image ID, or write {NAME_PREFIX}{text} to select the saved image"),
                 reason: None,
+                errno: None,
             }),
         }
         .into()),

@@ -70,7 +70,7 @@ impl Shown {
         // A replacement character stands for an invalid byte.
         let width = |character: char| if character == char::REPLACEMENT_CHARACTER { 1 } else { character.len_utf8() as u64 };
         // The rest of a line break is still to come.
-        let tail = console.tail.strip_suffix('\r').unwrap_or(&console.tail);
+        let tail = console.tail.trim_suffix('\r');
         let end = console.dropped_bytes + tail.chars().map(width).sum::<u64>();
         // After a move or a rollback, the console starts anew.
         let from = if end < self.0 { 0 } else { self.0 };

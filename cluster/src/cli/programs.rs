@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use agent::protocol::{Exec, Exit, Failed, FromAgent, PIECE, REVISION_SPAWN, ToAgent};
+use agent::protocol::{Exec, Exit, Failed, FromAgent, PIECE, ToAgent};
 use agent::sandbox::{ProgramAction, ProgramSelector, Running, Spawn};
 use clap::Args;
 use serde::Serialize;
@@ -133,7 +133,7 @@ pub(super) async fn run(id: &str, name: String, program: Exec, detach: bool, con
 
 pub(super) async fn connect(id: &str, context: &Context) -> Result<Guest, CliError> {
     let mut guest = guest::connect(id, context).await?;
-    if guest.revision().await? < REVISION_SPAWN {
+    if !guest.capabilities().await?.sandbox {
         return Err(GuestError::Older("does not support named programs").into());
     }
     Ok(guest)

@@ -359,6 +359,12 @@ mod tests {
     }
 
     #[test]
+    fn label_of_a_machine_is_refused_for_a_job() {
+        let error = parse_request(&["py", "-n", "2", "--label", "zone=a", "--", "true"]).unwrap_err();
+        assert!(error.contains("--label is only for one machine"), "{error}");
+    }
+
+    #[test]
     fn flags_become_the_request() {
         let line = "py -n 300 --name sq --key k -e A={index} -e B=b=c -w /srv -u nobody --keep /out --output-limit 2MiB --memory-limit 64MiB \
             --cpus 0.5 --pack --node-label zone=a --replicas 2 --retries 0 --deadline 2h --task-deadline 30s --max-parallel 9 \

@@ -3,6 +3,8 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use jiff::SpanRelativeTo;
+use jiff::fmt::friendly::SpanParser;
 use thiserror::Error;
 
 const UNITS: [(&str, u32); 4] = [("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40)];
@@ -68,22 +70,14 @@ pub fn long_duration(text: &str) -> Result<Duration, DurationError> {
 }
 
 fn at_most(text: &str, most: Duration, most_in_words: &'static str) -> Result<Duration, DurationError> {
-    let read = millis(text).map(Duration::from_millis).filter(|time| !time.is_zero() && *time <= most);
+    let read = parse_duration(text).filter(|time| *time >= Duration::from_millis(1) && *time <= most);
     read.ok_or_else(|| DurationError { given: shortened(text), most: most_in_words })
 }
 
-/// Parses numbers with units into milliseconds. Units must be in descending order, each at most once.
-fn millis(text: &str) -> Option<u64> {
-    const UNITS: [(&str, u64); 5] = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
-    let (mut rest, mut before, mut sum) = (text, u64::MAX, 0_u64);
-    while !rest.is_empty() {
-        let (number, after) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit())?);
-        let (unit, next) = after.split_at(after.find(|c: char| !c.is_ascii_lowercase()).unwrap_or(after.len()));
-        let (_, of) = UNITS.into_iter().find(|(name, of)| *name == unit && *of < before)?;
-        sum = sum.checked_add(number.parse::<u64>().ok()?.checked_mul(of)?)?;
-        (rest, before) = (next, of);
-    }
-    Some(sum)
+/// Parses numbers with units in descending order. Months and years are refused, since their length varies.
+fn parse_duration(text: &str) -> Option<Duration> {
+    let span = SpanParser::new().parse_span(text).ok()?;
+    span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?.try_into().ok()
 }
 
 /// Formats the time since `unix_ms`: `3s`, `12m`, `5h`, `9d`.
@@ -180,8 +174,9 @@ mod tests {
         assert_eq!(duration("1440m"), Ok(Duration::from_secs(86_400)));
         assert_eq!(duration("1h30m"), Ok(Duration::from_secs(5_400)));
         assert_eq!(duration("1m0s5ms"), Ok(Duration::from_millis(60_005)));
+        assert_eq!(duration("1.5s"), Ok(Duration::from_millis(1_500)));
         let overflowing = ["99999999999999999999s", "18446744073709551615m", "18446744073709551615ms1s"];
-        let malformed = ["", "s", "30", "0s", "-1s", "1.5s", "30 s", "1441m", "25h", "30m1h", "1m1m", "1h30", "1hm", "1H"];
+        let malformed = ["", "s", "30", "0s", "-1s", "1441m", "25h", "30m1h", "1m1m", "1h30", "1hm", "1us"];
         for bad in overflowing.into_iter().chain(malformed) {
             assert!(duration(bad).is_err(), "{bad:?}");
         }
@@ -193,7 +188,7 @@ mod tests {
         assert_eq!(long_duration("12h"), Ok(Duration::from_secs(12 * 3_600)));
         assert_eq!(long_duration("30s"), Ok(Duration::from_secs(30)));
         assert_eq!(long_duration("1d12h"), Ok(Duration::from_secs(36 * 3_600)));
-        for bad in ["0d", "h", "-1h", "3651d", "99999999999999999999d", "1w"] {
+        for bad in ["0d", "h", "-1h", "3651d", "99999999999999999999d", "1mo"] {
             assert!(long_duration(bad).is_err(), "{bad:?}");
         }
     }

@@ -15,7 +15,7 @@ use types::secret::is_token;
 #[derive(Debug, Error)]
 #[expect(missing_docs, reason = "the error messages describe the fields")]
 pub enum InputError {
-    #[error("{}, line {}: {source}", name(file), source.line())]
+    #[error("{}{}: {source}", name(file), source.line().map(|line| format!(", line {line}")).unwrap_or_default())]
     Text { file: PathBuf, source: TextError },
     #[error("{} is larger than {}", name(file), size::bytes(*most as u64))]
     TooLong { file: PathBuf, most: usize },
@@ -82,7 +82,7 @@ pub(super) fn bytes(file: &Path, most: usize) -> Result<Vec<u8>, CliError> {
 /// # Errors
 /// Fails as [`bytes()`] does, or if the file is not valid text.
 pub(super) fn read(file: &Path, most: usize) -> Result<String, CliError> {
-    Ok(decode(bytes(file, most)?).map_err(|source| InputError::Text { file: file.to_owned(), source })?)
+    Ok(decode(&bytes(file, most)?).map_err(|source| InputError::Text { file: file.to_owned(), source })?)
 }
 
 /// Reads a token from a file, or from stdin for `-`. Tokens are not passed as arguments, which every user of the host can see.
@@ -97,7 +97,7 @@ pub(super) fn token(file: &Path) -> Result<String, CliError> {
             // UTF-16LE: consume the second byte of the newline.
             input.read_until(0, &mut line).map_err(failed)?;
         }
-        decode(line).map_err(|source| InputError::Text { file: file.to_owned(), source })?
+        decode(&line).map_err(|source| InputError::Text { file: file.to_owned(), source })?
     } else {
         read(file, TOKEN_BYTES_MAX)?
     };

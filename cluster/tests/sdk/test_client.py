@@ -102,6 +102,12 @@ def test_programs_files_and_errors() -> None:
         with pytest.raises(farfork.GuestError) as missing:
             machines[1].read("/tmp/a/b")
         assert missing.value.errno == errno.ENOENT
+        with pytest.raises(farfork.GuestError) as directory:
+            one.write("/tmp/a", b"")
+        assert directory.value.errno == errno.EISDIR
+        assert one.eval(f"len('{'x' * 3_000_000}')") == 3_000_000
+        with pytest.raises(farfork.Error, match="exceed 4194304 bytes"):
+            one.eval("#" * 5_000_000)
         with pytest.raises(farfork.CommandError, match="ZeroDivisionError"):
             one.eval("1 / 0")
         with pytest.raises(farfork.Error, match="killed after"):

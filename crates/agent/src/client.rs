@@ -1,8 +1,9 @@
 //! Async client for a guest's agent, over any stream. The agent is trusted only for information about its own guest.
 
+use crate::Capabilities;
 use crate::protocol::{
-    Control, Exec, FRAME_MAX, Failed, FromAgent, LONG_MAX, NO_IMAGE_DEFAULTS, OOM_KILLS_MAX, PIECE, REVISION_CONTROL,
-    REVISION_LONG, REVISION_STREAMING, SessionName, ToAgent, VERSION, body_len, decode, encode, encode_long,
+    Control, Exec, FRAME_MAX, Failed, FromAgent, LONG_MAX, NO_IMAGE_DEFAULTS, OOM_KILLS_MAX, PIECE, SessionName, ToAgent,
+    VERSION, body_len, decode, encode, encode_long,
 };
 use crate::sandbox::Spawn;
 use thiserror::Error;
@@ -10,6 +11,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, Wr
 
 mod evaluate;
 pub mod files;
+pub mod old_agents;
 
 pub use evaluate::Evaluated;
 
@@ -25,7 +27,7 @@ pub enum GuestError {
     Unexpected,
     #[error("the machine's agent is from an older farfork version, which {0}")]
     Older(&'static str),
-    #[error("arguments and environment variables exceed {LONG_MAX} bytes")]
+    #[error("the code, or the arguments and environment variables, exceed {LONG_MAX} bytes")]
     TooLong,
     #[error("in the guest: {0}")]
     Failed(Failed),
@@ -131,17 +133,17 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
         Ok(guest)
     }
 
-    /// Queries the agent's protocol revision, which determines the requests that it supports.
+    /// Asks the agent which features it has.
     ///
     /// # Errors
     /// [`GuestError`] if the connection closes or the response is invalid.
-    pub async fn revision(&mut self) -> Result<u16, GuestError> {
+    pub async fn capabilities(&mut self) -> Result<Capabilities, GuestError> {
         self.sender.send(&ToAgent::Hello { version: VERSION }).await?;
         match self.receiver.receive().await {
-            Ok(FromAgent::Hello { version, .. }) => Ok(version),
+            Ok(FromAgent::Hello { version, .. }) => Ok(Capabilities::of(version)),
             // An agent that is too old to support the revision query rejects it. Such an agent implements the base protocol
             // version.
-            Err(GuestError::Failed(_)) => Ok(VERSION),
+            Err(GuestError::Failed(_)) => Ok(Capabilities::of(VERSION)),
             Ok(_) => Err(GuestError::Unexpected),
             Err(error) => Err(error),
         }
@@ -155,7 +157,9 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
     pub async fn run(&mut self, program: Exec, is_as_image: bool) -> Result<(), GuestError> {
         let message = if is_as_image { ToAgent::ExecAsImage(program) } else { ToAgent::Exec(program) };
         let frames = encode_long(&message).map_err(|_| GuestError::TooLong)?;
-        if (is_as_image || frames.len() > 1) && self.revision().await? < REVISION_LONG {
+        if is_as_image && !self.capabilities().await?.image_defaults
+            || frames.len() > 1 && !self.capabilities().await?.long_messages
+        {
             return Err(GuestError::Older(if is_as_image {
                 "does not support an image's user and working directory"
             } else {
@@ -173,7 +177,7 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
     /// # Errors
     /// [`GuestError`] if the connection closes.
     pub async fn name_session(&mut self, name: SessionName) -> Result<Option<SessionName>, GuestError> {
-        if self.revision().await? < REVISION_CONTROL {
+        if !self.capabilities().await?.control {
             return Ok(None);
         }
         self.sender.send(&ToAgent::NameSession(name)).await?;
@@ -231,7 +235,7 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
     /// # Errors
     /// [`GuestError`] if the connection closes or the response is invalid.
     pub async fn oom_kills(&mut self) -> Result<Vec<String>, GuestError> {
-        if self.revision().await? < REVISION_STREAMING {
+        if !self.capabilities().await?.streaming {
             return Ok(Vec::new());
         }
         self.sender.send(&ToAgent::OomKills).await?;

@@ -12,8 +12,6 @@ pub const SOURCE: u8 = 0;
 pub const TARGET: u8 = 1;
 /// Maximum number of paths that differ.
 pub const CHANGES_MAX: usize = 200_000;
-/// First revision that compares `cow` volumes, with the requests from [`CompareRequest::Volumes`] on.
-pub const REVISION_COMPARE_VOLUMES: u16 = 9;
 /// Directories that are never compared.
 pub const SCRATCH_DIRECTORIES: [&str; 6] = ["/dev", "/proc", "/run", "/sys", "/tmp", "/var/tmp"];
 

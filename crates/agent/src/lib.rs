@@ -16,6 +16,7 @@
 #[cfg(feature = "archive")]
 pub mod archive;
 pub mod build;
+mod capabilities;
 #[cfg(feature = "client")]
 pub mod client;
 pub mod compare;
@@ -30,3 +31,5 @@ pub mod guest;
 mod sys;
 #[cfg(feature = "guest")]
 mod trees;
+
+pub use capabilities::Capabilities;

@@ -34,28 +34,9 @@ pub const PORT: u32 = 1024;
 pub const GROW_ROOT: &str = "FARFORK_GROW_ROOT";
 /// The protocol version of this build.
 pub const VERSION: u16 = 1;
-/// The protocol revision that this build supports. Each revision adds messages without changing [`VERSION`].
+/// The protocol revision that this build supports. Each revision adds messages without changing [`VERSION`];
+/// [`Capabilities`](crate::Capabilities) lists them.
 pub const REVISION: u16 = 12;
-/// First revision with long messages, the container image's default user and directory, and sparse file transfer.
-pub const REVISION_LONG: u16 = 2;
-/// First revision with spawned programs and single-file operations.
-pub const REVISION_SPAWN: u16 = 3;
-/// First revision that streams the main process's output, and reports OOM kills and exits of detached programs.
-pub const REVISION_STREAMING: u16 = 4;
-/// First revision with the file transfers and mounts of Dockerfile builds.
-pub const REVISION_BUILD: u16 = 5;
-/// First revision that mounts volumes.
-pub const REVISION_VOLUMES: u16 = 7;
-/// First revision that compares and merges files.
-pub const REVISION_COMPARE: u16 = 8;
-/// First revision that restarts a template's commands on their volumes, and writes back to volumes periodically.
-pub const REVISION_COMMANDS: u16 = 9;
-/// First revision that installs the CA for secrets.
-pub const REVISION_TRUST: u16 = 9;
-/// First revision in which a signal or a hang-up can overtake a program's unread input.
-pub const REVISION_CONTROL: u16 = 11;
-/// First revision that attaches and detaches volumes in a running guest, and runs a container in its own PID namespace.
-pub const REVISION_CONTAINERS: u16 = 12;
 /// Maximum size of a frame's body, in bytes.
 pub const FRAME_MAX: usize = 64 << 10;
 /// Maximum bytes of stream data (output or file content) in one frame.
@@ -94,7 +75,7 @@ pub enum ToAgent {
     /// Runs a program. Responses: output, then [`FromAgent::Exited`].
     Exec(Exec),
     /// Bytes for the standard input of the running program.
-    Stdin(Vec<u8>),
+    Stdin(#[serde(with = "serde_bytes")] Vec<u8>),
     /// Closes the running program's standard input.
     StdinEnd,
     /// Resizes the running program's terminal.
@@ -115,7 +96,7 @@ pub enum ToAgent {
         bytes: u32,
     },
     /// A chunk of the data that follows a request, such as a tar archive or a file's content.
-    Data(Vec<u8>),
+    Data(#[serde(with = "serde_bytes")] Vec<u8>),
     /// Marks the end of a sequence of [`ToAgent::Data`]. If a program is running instead, closes its stdout and stderr.
     DataEnd,
     /// Unpacks the tar archive that follows as [`ToAgent::Data`], up to [`ToAgent::DataEnd`]. Response: [`FromAgent::Done`].
@@ -203,6 +184,7 @@ pub enum ToAgent {
         /// The number of that guest's side.
         side: u8,
         /// At most [`PIECE`] bytes.
+        #[serde(with = "serde_bytes")]
         data: Vec<u8>,
     },
     /// Records the paths that the container image declares as volumes. Response: [`FromAgent::Done`].
@@ -302,13 +284,13 @@ pub enum FromAgent {
     /// The request failed.
     Failed(Failed),
     /// Standard output of the running program.
-    Stdout(Vec<u8>),
+    Stdout(#[serde(with = "serde_bytes")] Vec<u8>),
     /// Standard error of the running program.
-    Stderr(Vec<u8>),
+    Stderr(#[serde(with = "serde_bytes")] Vec<u8>),
     /// The program has exited.
     Exited(Exit),
     /// A chunk of the data in a response, such as a tar archive, a file's content or the main process's reply.
-    Data(Vec<u8>),
+    Data(#[serde(with = "serde_bytes")] Vec<u8>),
     /// Announces the main process's reply, which follows as [`FromAgent::Data`].
     Reply {
         /// Length of the reply, in bytes.
@@ -328,7 +310,7 @@ pub enum FromAgent {
     /// A change in a watched directory.
     Changed(Changed),
     /// Terminal output of a spawned program.
-    Terminal(Vec<u8>),
+    Terminal(#[serde(with = "serde_bytes")] Vec<u8>),
     /// Names of OOM-killed processes, oldest first; at most [`OOM_KILLS_MAX`].
     OomKills(Vec<String>),
     /// The numeric metadata of a file or directory.
@@ -338,6 +320,7 @@ pub enum FromAgent {
         /// The number of that guest's side.
         side: u8,
         /// At most [`PIECE`] bytes.
+        #[serde(with = "serde_bytes")]
         data: Vec<u8>,
     },
     /// A path that differs, or that a merge changes.

@@ -14,8 +14,6 @@ pub const VARIABLES: &str = "/run/farfork-variables";
 pub const NAME_SERVER: std::net::Ipv4Addr = std::net::Ipv4Addr::new(169, 254, 0, 53);
 /// Prefix of the extended attributes that are included in a file's [`Entry`].
 pub const ATTRIBUTES: &str = "user.e2b.";
-/// First revision in which a failed [`FileOperation::Write`] changes nothing, and an existing file keeps its owner.
-pub const REVISION_STAGED_WRITES: u16 = 9;
 /// Number of bytes of a file's content that are read into memory before a write begins.
 pub const WRITE_BUFFER_BYTES: u64 = 1 << 20;
 
@@ -105,8 +103,8 @@ pub enum FileOperation {
     Remove,
     /// Reads a file. Responses: `File`, the content as `Data`, then `Done`.
     Read,
-    /// Writes a file, whose content follows as `Data` up to `DataEnd`. Response: `File`. Before
-    /// [`REVISION_STAGED_WRITES`], the file is truncated and given to the user as soon as the request arrives.
+    /// Writes a file, whose content follows as `Data` up to `DataEnd`. Response: `File`. Without
+    /// the capability `staged_writes`, the file is truncated and given to the user as soon as the request arrives.
     Write {
         /// Extended attributes that replace the file's existing ones, as name and value. Names omit the [`ATTRIBUTES`] prefix.
         attributes: Vec<(String, String)>,

@@ -45,7 +45,7 @@ impl FromStr for NodeAddress {
         let (host, port) = text.rsplit_once(':').ok_or_else(malformed)?;
         let is_digits = !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit());
         let port: u16 = port.parse().ok().filter(|port| is_digits && *port > 0).ok_or_else(malformed)?;
-        let host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+        let host = match host.strip_circumfix('[', ']') {
             Some(inner) => inner.parse::<Ipv6Addr>().map_err(|_| malformed())?.to_string(),
             None => host.to_owned(),
         };

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Body, Bytes, Incoming};
-use hyper::client::conn::http1::{Connection, SendRequest};
+use hyper::client::conn::http1::SendRequest;
 use hyper::http::request;
 use hyper::upgrade::Upgraded;
 use hyper::{Method, Request, Response, StatusCode, header};
@@ -217,8 +217,7 @@ impl Client {
     /// # Errors
     /// Fails if no node responds.
     pub async fn relay(&self, mut request: Request<Incoming>) -> Result<Response<Incoming>, ClientError> {
-        let (mut sender, connection) = self.connect().await?;
-        tokio::spawn(connection.with_upgrades());
+        let mut sender = self.connect().await?;
         let own = self.request(Method::GET, "/").body(()).map_err(|_| ClientError::Request)?;
         request.headers_mut().remove(header::AUTHORIZATION);
         request.headers_mut().extend(own.into_parts().0.headers);
@@ -261,8 +260,7 @@ impl Client {
 
     /// Sends a GET request and returns the streamed body, once the response headers have arrived.
     async fn open(&self, path: &str) -> Result<BodyStream, ClientError> {
-        let (mut sender, connection) = self.connect().await?;
-        tokio::spawn(connection);
+        let mut sender = self.connect().await?;
         let request = self.request(Method::GET, path).body(Full::new(Bytes::new()));
         let response = sender.send_request(request.map_err(|_| ClientError::Request)?).await?;
         let status = response.status();
@@ -291,8 +289,7 @@ impl Client {
     /// # Errors
     /// Fails if the machine is not running or its agent is not ready.
     pub async fn agent(&self, id: &str) -> Result<TokioIo<Upgraded>, ClientError> {
-        let (mut sender, connection) = self.connect().await?;
-        tokio::spawn(connection.with_upgrades());
+        let mut sender = self.connect().await?;
         let request = self
             .request(Method::POST, &path(&["machines", id, "agent"]))
             .header(header::CONNECTION, "upgrade")
@@ -307,11 +304,9 @@ impl Client {
         Ok(TokioIo::new(hyper::upgrade::on(response).await?))
     }
 
-    async fn connect<B>(&self) -> Result<(SendRequest<B>, Connection<TokioIo<Box<dyn Stream>>, B>), ClientError>
+    async fn connect<B>(&self) -> Result<SendRequest<B>, ClientError>
     where
-        B: Body + 'static,
-        B::Data: Send,
-        B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+        B: Body<Data: Send, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
     {
         let stream: Box<dyn Stream> = match &self.target {
             Target::Socket(socket) => {
@@ -320,7 +315,7 @@ impl Client {
             }
             Target::Users(remote) => Box::new(remote.connect().await?),
         };
-        Ok(hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?)
+        Ok(crate::http1::connect(stream).await?)
     }
 
     async fn call<T: DeserializeOwned>(&self, method: Method, path: &str, body: Bytes) -> Result<Parsed<T>, ClientError> {
@@ -332,8 +327,7 @@ impl Client {
             let request = request.header(header::CONTENT_LENGTH, body.len());
             return self.send_large(request, futures_util::stream::iter([Ok::<Bytes, io::Error>(body)])).await;
         }
-        let (mut sender, connection) = self.connect().await?;
-        tokio::spawn(connection);
+        let mut sender = self.connect().await?;
         let request = request.body(Full::new(body)).map_err(|_| ClientError::Request)?;
         parse_response(sender.send_request(request).await?).await
     }
@@ -430,8 +424,13 @@ impl ClientError {
     /// Returns the error in the format of the API's error responses.
     #[must_use]
     pub fn body(&self) -> ErrorBody {
-        let body =
-            |code: &str, remedy: String| ErrorBody { code: code.to_owned(), message: self.to_string(), remedy, reason: None };
+        let body = |code: &str, remedy: String| ErrorBody {
+            code: code.to_owned(),
+            message: self.to_string(),
+            remedy,
+            reason: None,
+            errno: None,
+        };
         match self {
             Self::NoNode { source, .. } => body("NO_NODE", no_node_remedy(source)),
             Self::NoCluster { .. } => {

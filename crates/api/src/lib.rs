@@ -18,6 +18,7 @@ pub mod browser;
 pub mod caller;
 pub mod client;
 pub mod code;
+pub mod http1;
 pub mod network_name;
 pub mod placeholders;
 pub mod rules;

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use rootfs::{CredentialSource, RegistryReference as Reference, Repository};
 use store::{Origin, Store, StoreError, StoredImage, Wanted};
+use types::Backoff;
 use types::{Digest, FullName, Tenant};
 
 use crate::error::ArtifactError;
@@ -82,7 +83,7 @@ struct Transfer {
 
 struct Schedule {
     due: Instant,
-    retry_delay: Duration,
+    backoff: Backoff,
     error: Option<String>,
 }
 
@@ -297,8 +298,8 @@ impl Pulls {
             Ok(Filled::Unnamed) => self.unregister(transfer),
             Err(error) => {
                 let mut schedule = transfer.schedule.lock();
-                let retry_delay = (schedule.retry_delay * 2).min(RETRY_DELAY_MAX);
-                *schedule = Schedule { due: Instant::now() + retry_delay, retry_delay, error: Some(error.to_string()) };
+                schedule.due = Instant::now() + schedule.backoff.next_delay();
+                schedule.error = Some(error.to_string());
             }
         }
         filled
@@ -429,6 +430,6 @@ impl Transfer {
 
 impl Schedule {
     fn after(delay: Duration) -> Self {
-        Self { due: Instant::now() + delay, retry_delay: QUIET_PERIOD, error: None }
+        Self { due: Instant::now() + delay, backoff: Backoff::new(2 * QUIET_PERIOD, RETRY_DELAY_MAX), error: None }
     }
 }

@@ -17,6 +17,7 @@ use object_store::{ObjectStore, ObjectStoreExt};
 use rustix::io::Errno;
 use tokio::runtime::Runtime;
 use tokio::time::{Instant, sleep, timeout_at};
+use types::Backoff;
 
 use crate::http::{BODY_LEN_MAX, Rejection, causes};
 use crate::{BucketError, Settings};
@@ -196,8 +197,12 @@ impl Objects {
         let (store, path) = (Arc::clone(&self.store), Path::from(format!("{}{key}", self.prefix)));
         let (sender, receiver) = mpsc::sync_channel(1);
         let request = async move {
-            let (began, mut delay, mut reads) = (Instant::now(), RETRY_DELAY_MIN, 1);
+            let began = Instant::now();
+            let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX).with_jitter(fastrand::u64(..));
+            let mut reads = 1;
+
             let outcome = loop {
+                let delay = backoff.next_delay();
                 let attempting = attempt(Arc::clone(&store), path.clone(), Instant::now() + timeout / 2);
                 match attempting.await {
                     Err(BucketError::Corrupt { .. }) if reads < READ_ATTEMPTS => reads += 1,
@@ -205,7 +210,6 @@ impl Objects {
                     outcome => break outcome,
                 }
                 sleep(delay).await;
-                delay = (delay * 2).min(RETRY_DELAY_MAX);
             };
             // The caller may have given up because another request has failed.
             drop(sender.try_send(outcome));

@@ -1,6 +1,7 @@
 //! Entries that are made by booting a disk. A boot drops the memory of earlier steps, and may change the machine's size.
 
 use std::fs::{self, File};
+use std::mem::DropGuard;
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -101,15 +102,6 @@ impl Boot {
     }
 }
 
-/// Cancels a boot when its build is dropped.
-struct CancelOnDrop(Arc<AtomicBool>);
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
 impl Build<'_> {
     /// Returns what identifies the kernel, the agent and the CPU that this build boots with.
     pub(crate) async fn platform(&self) -> Result<String, BuildError> {
@@ -142,7 +134,9 @@ impl Build<'_> {
     /// Boots a disk, and saves the sealed machine as an entry.
     pub(crate) async fn boot(&self, slot: Slot, disk: Disk, boot: Boot) -> Result<Layer, BuildError> {
         (self.log)(BuildEvent::Progress("booting".to_owned()));
-        let (files, cancel) = (self.boot_files().await?, CancelOnDrop(Arc::default()));
+        let files = self.boot_files().await?;
+        // Cancels the boot when its build is dropped.
+        let cancel = DropGuard::new(Arc::<AtomicBool>::default(), |flag| flag.store(true, Ordering::Relaxed));
         let mut spec = BuildSpec {
             kernel: files.0.kernel.clone(),
             initrd: files.0.initrd.clone(),
@@ -159,7 +153,7 @@ impl Build<'_> {
             warm: boot.warm,
             rules: boot.rules,
             deadline: boot.deadline,
-            is_cancelled: Arc::clone(&cancel.0),
+            is_cancelled: Arc::clone(&cancel),
         };
         let builds = self.builds.clone();
         let booting = uncancelled(async move {

@@ -142,7 +142,7 @@ impl BuildError {
     #[must_use]
     pub fn body(&self) -> ErrorBody {
         let (code, remedy) = self.code_and_remedy();
-        ErrorBody { code: code.as_str().to_owned(), message: self.to_string(), remedy, reason: None }
+        ErrorBody { code: code.as_str().to_owned(), message: self.to_string(), remedy, reason: None, errno: None }
     }
 }
 

@@ -16,7 +16,7 @@ pub(crate) const DISK_BYTES: u64 = api::rules::IMAGE_DISK_BYTES;
 
 /// Parses an image's name, with or without `docker://`.
 pub(crate) fn reference(image: &str) -> Result<RegistryReference, BuildError> {
-    let url = format!("docker://{}", image.strip_prefix("docker://").unwrap_or(image));
+    let url = format!("docker://{}", image.trim_prefix("docker://"));
     RegistryReference::from_url(&url)
         .map_err(|error| BuildError::Invalid { message: error.to_string(), remedy: error.remedy() })
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use agent::build::{BuildRequest, IMAGE_FILE, START_FILE, Unpack};
 use agent::client::GuestError;
-use agent::protocol::{FromAgent, REVISION_SPAWN, ToAgent};
+use agent::protocol::{FromAgent, ToAgent};
 use agent::sandbox::FileOperation;
 use api::ErrorCode;
 use api::rules::BUILD_LABEL;
@@ -136,7 +136,7 @@ impl Build<'_> {
         let machine = self.fork(layer, Network::None).await?;
         let (image, start) = (machine.read_file(IMAGE_FILE).await?, machine.read_file(START_FILE).await?);
         let record = serde_json::from_slice::<ImageRecord>(&image).ok();
-        let agent_revision = machine.connect().await?.revision().await?;
+        let agent_revision = machine.connect().await?.capabilities().await?.revision;
         let facts = Arc::new(Facts {
             agent_revision,
             memory_bytes: machine.memory_bytes,
@@ -222,7 +222,7 @@ impl Machine {
     /// Returns the content of a file. It is empty if the file is missing or too large, or the agent is too old.
     pub(crate) async fn read_file(&self, path: &str) -> Result<Vec<u8>, BuildError> {
         let (mut agent, mut content) = (self.connect().await?, Vec::new());
-        if agent.revision().await? < REVISION_SPAWN {
+        if !agent.capabilities().await?.sandbox {
             return Ok(content);
         }
         match receive(&mut agent, &file_request("0", path, FileOperation::Read), &mut content, RECORD_BYTES_MAX).await {

@@ -223,7 +223,7 @@ impl<'a> Runner<'a> {
                     stderr_tail.extend(bytes);
                 }
                 FromAgent::Started { .. } | FromAgent::Stdout(_) => {}
-                FromAgent::Exited(Exit::Status(0)) => return Ok(String::from_utf8_lossy(&stdout).into_owned()),
+                FromAgent::Exited(Exit::Status(0)) => return Ok(String::from_utf8_lossy_owned(stdout)),
                 FromAgent::Exited(exit) => return Err(AgentError::program(exit, &[stdout, stderr_tail].concat()).into()),
                 _ => return Err(GuestError::Unexpected.into()),
             }

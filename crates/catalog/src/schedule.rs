@@ -6,6 +6,7 @@ use std::time::Duration;
 use control::catalog::Content;
 use control::catalog::plan::{Action, Step};
 use tokio::time::Instant;
+use types::Backoff;
 
 /// Delay before an action is repeated. After a success, the local replica needs a moment to show it.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -61,10 +62,9 @@ enum Progress {
     Reported,
 }
 
-#[derive(Clone, Copy)]
 struct Attempts {
     progress: Progress,
-    failures: u32,
+    backoff: Backoff,
 }
 
 #[derive(Default)]
@@ -82,16 +82,19 @@ impl Schedule {
         let mut before = std::mem::take(&mut self.actions);
         self.due.clear();
         for step in steps {
-            let planned = Attempts { progress: Progress::Planned(now + step.delay), failures: 0 };
-            let mut attempts = before.remove(&step.action).unwrap_or(planned);
+            let mut attempts = before.remove(&step.action).unwrap_or_else(|| Attempts {
+                progress: Progress::Planned(now + step.delay),
+                backoff: Backoff::new(RETRY_DELAY, Lane::of(&step.action).retry_delay_max()),
+            });
             if let Progress::Planned(at) = &mut attempts.progress {
                 *at = (now + step.delay).min(*at);
             }
             if self.actions.contains_key(&step.action) {
                 continue;
             }
+            let is_due = matches!(attempts.progress, Progress::Planned(at) | Progress::Attempted(at) if at <= now);
             self.actions.insert(step.action.clone(), attempts);
-            if matches!(attempts.progress, Progress::Planned(at) | Progress::Attempted(at) if at <= now) {
+            if is_due {
                 self.due.entry(Lane::of(&step.action)).or_default().push_back(step);
             }
         }
@@ -112,13 +115,15 @@ impl Schedule {
         let lane = Lane::of(action);
         self.running.entry(lane).and_modify(|count| *count -= 1);
         let Some(attempts) = self.actions.get_mut(action) else { return };
-        let backoff = (RETRY_DELAY * (1 << attempts.failures.min(5))).min(lane.retry_delay_max());
+        if has_succeeded {
+            attempts.backoff.reset();
+        }
+
         attempts.progress = match action {
             Action::ReportUnknown(_) | Action::ReportForeignCpu(..) => Progress::Reported,
             // It has read the latest state, so further disposals are new.
             Action::Dispose if has_succeeded => Progress::Attempted(Instant::now() + RETRY_DELAY / 4),
-            _ => Progress::Attempted(Instant::now() + if has_succeeded { RETRY_DELAY } else { backoff }),
+            _ => Progress::Attempted(Instant::now() + if has_succeeded { RETRY_DELAY } else { attempts.backoff.next_delay() }),
         };
-        attempts.failures = if has_succeeded { 0 } else { attempts.failures.saturating_add(1) };
     }
 }

@@ -207,3 +207,16 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, MessageError> {
         Err(error) => Err(MessageError::Malformed(error.to_string())),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Builds with the same log format share a cluster, so an update of the Raft library must not change these bytes.
+    #[test]
+    fn outcomes_of_an_append_keep_their_encoding() {
+        assert_eq!(encode(&Appended::All), [0]);
+        assert_eq!(encode(&Appended::UpTo(None)), [1, 0]);
+        assert_eq!(encode(&Appended::Conflict), [2]);
+    }
+}

@@ -7,7 +7,7 @@ use std::time::Duration;
 use agent::build::{BuildRequest, Unpack};
 use agent::client::GuestError;
 use agent::protocol::workload::WorkloadRequest;
-use agent::protocol::{Exit, Failed, FromAgent, PIECE, REVISION_CONTAINERS, ToAgent};
+use agent::protocol::{Exit, Failed, FromAgent, PIECE, ToAgent};
 use agent::sandbox::{ProgramAction, ProgramSelector};
 use api::client::Client;
 use hyper::upgrade::Upgraded;
@@ -48,7 +48,7 @@ pub(crate) async fn ask_workload(guest: &mut Guest, request: WorkloadRequest) ->
 
 /// Returns whether the agent has namespaces, restarts and health checks, and can detach volumes.
 pub(crate) async fn is_current(guest: &mut Guest) -> Result<bool> {
-    Ok(in_time(guest.revision()).await? >= REVISION_CONTAINERS)
+    Ok(in_time(guest.capabilities()).await?.containers)
 }
 
 /// Returns the error for a feature that an earlier agent lacks.

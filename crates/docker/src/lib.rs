@@ -30,7 +30,6 @@ mod system;
 mod times;
 mod volumes;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -60,7 +59,7 @@ impl Server {
     }
 
     /// Serves this user's connections, and looks after the containers, until the future is dropped.
-    pub async fn serve(&self, listener: UnixListener) -> Infallible {
+    pub async fn serve(&self, listener: UnixListener) -> ! {
         tokio::spawn(images::migrate(Arc::clone(&self.0)));
         tokio::select! {
             never = self.accept(listener) => never,
@@ -73,7 +72,7 @@ impl Server {
         containers::upkeep::close(&self.0).await;
     }
 
-    async fn accept(&self, listener: UnixListener) -> Infallible {
+    async fn accept(&self, listener: UnixListener) -> ! {
         let own = rustix::process::geteuid().as_raw();
         loop {
             let Ok((stream, _)) = listener.accept().await else {

@@ -1,6 +1,5 @@
 //! Maps requests to their handlers.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use hyper::body::Incoming;
@@ -18,7 +17,7 @@ use crate::{networks, system, volumes};
 const HEADERS: [(&str, &str); 4] =
     [("api-version", system::API_VERSION), ("ostype", "linux"), ("builder-version", "1"), ("docker-experimental", "false")];
 
-pub(crate) async fn respond(engine: Arc<Engine>, request: Request<Incoming>) -> std::result::Result<Response, Infallible> {
+pub(crate) async fn respond(engine: Arc<Engine>, request: Request<Incoming>) -> std::result::Result<Response, !> {
     // A task completes its change even if the client disconnects.
     let outcome = tokio::spawn(route(engine, request)).await.unwrap_or_else(|error| Err(Error::failed(error.to_string())));
     let mut response = outcome.unwrap_or_else(|error| http::json(error.status, &json!({"message": error.message})));

@@ -3,8 +3,9 @@
 use std::time::SystemTime;
 
 use dockerfile::parse_duration;
-use regex_lite::Regex;
-use time::{Date, Month, OffsetDateTime};
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::Offset;
 
 use crate::error::{Error, Result};
 
@@ -16,10 +17,10 @@ pub(crate) fn now() -> u64 {
 
 /// Formats a time as in RFC 3339, with a fixed width. 0 stands for never.
 pub(crate) fn text(unix_ns: u64) -> String {
-    let Some(at) = OffsetDateTime::from_unix_timestamp_nanos(unix_ns.into()).ok().filter(|_| unix_ns > 0) else {
-        return "0001-01-01T00:00:00Z".to_owned();
-    };
-    format!("{}T{:02}:{:02}:{:02}.{:09}Z", at.date(), at.hour(), at.minute(), at.second(), at.nanosecond())
+    match Timestamp::from_nanosecond(unix_ns.into()) {
+        Ok(at) if unix_ns > 0 => format!("{at:.9}"),
+        _ => "0001-01-01T00:00:00Z".to_owned(),
+    }
 }
 
 /// Parses `SECONDS[.FRACTION]`.
@@ -37,15 +38,12 @@ pub(crate) fn parse_filter(text: &str) -> Result<u64> {
 
 /// Parses a date and time as in RFC 3339. The time may be omitted, and is in UTC unless it has an offset.
 fn parse_date(text: &str) -> Option<u64> {
-    let pattern = r"^(\d{4})-(\d\d)-(\d\d)(?:T(\d\d)(?::(\d\d)(?::(\d\d)(?:\.\d+)?)?)?)?(?:Z|([+-])(\d\d):(\d\d))?$";
-    let parts = Regex::new(pattern).expect("the pattern is valid").captures(text)?;
-    let small = |index: usize| parts.get(index).and_then(|part| part.as_str().parse::<u8>().ok()).unwrap_or(0);
+    let in_utc = || Offset::UTC.to_timestamp(text.trim_suffix('Z').parse::<DateTime>()?);
+    // Go's layouts also let an offset follow a date alone.
+    let at_midnight = || Some(format!("{}T00{}", text.get(..10)?, text.get(10..)?));
 
-    let date = Date::from_calendar_date(parts[1].parse().ok()?, Month::try_from(small(2)).ok()?, small(3)).ok()?;
-    let local = date.with_hms(small(4), small(5), small(6)).ok()?.assume_utc().unix_timestamp();
-    let offset = i64::from(small(8)) * 3600 + i64::from(small(9)) * 60;
-    let is_west = parts.get(7).is_some_and(|sign| sign.as_str() == "-");
-    u64::try_from(if is_west { local + offset } else { local - offset }).ok()?.checked_mul(SECOND)
+    let at = text.parse::<Timestamp>().ok().or_else(|| at_midnight()?.parse().ok()).or_else(|| in_utc().ok())?;
+    u64::try_from(at.as_second()).ok()?.checked_mul(SECOND)
 }
 
 /// Describes the time since `unix_ns`, as `docker ps` does.
@@ -74,7 +72,15 @@ mod tests {
 
     #[test]
     fn filters_take_dates_and_durations() {
-        for (given, seconds) in [("86400", 86_400), ("1970-01-02", 86_400), ("1970-01-02T01:00:30.5+01:00", 86_430)] {
+        for (given, seconds) in [
+            ("86400", 86_400),
+            ("1970-01-02", 86_400),
+            ("1970-01-02T01:00:30.5+01:00", 86_430),
+            ("1970-01-02T01", 90_000),
+            ("1970-01-02T00:01Z", 86_460),
+            ("1970-01-02Z", 86_400),
+            ("1970-01-02-01:00", 90_000),
+        ] {
             assert_eq!(parse_filter(given).unwrap(), seconds * SECOND, "{given}");
         }
         assert_eq!(parse_duration("1.5h30m20ms"), Some(7200 * SECOND + 20_000_000));

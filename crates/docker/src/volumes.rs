@@ -178,7 +178,7 @@ async fn all(engine: &Engine) -> Result<Vec<Volume>> {
     let prefix = engine.client.whoami().await?.value.tenant.map(|tenant| format!("{tenant}/")).unwrap_or_default();
 
     let own = |stored: wire::Volume| {
-        let name = stored.name.strip_prefix(&prefix).unwrap_or(&stored.name).to_owned();
+        let name = stored.name.trim_prefix(&prefix).to_owned();
         let record = records.iter().find(|record| record.id == stored.id && docker_name(&record.key) == name);
         let labels = record.map(|record| record.labels.clone());
         (!name.contains('/')).then(|| Volume { name: record.map_or(name, |record| record.key.clone()), labels, stored })

@@ -78,7 +78,7 @@ impl Rule {
         }
 
         let excludes = !line.starts_with('!');
-        let written = line.strip_prefix('!').unwrap_or(line).trim();
+        let written = line.trim_prefix('!').trim();
         let parts = components(written);
         if parts.is_empty() || leaves_context(written) {
             return Ok(None);

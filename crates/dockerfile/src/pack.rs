@@ -1,12 +1,12 @@
 //! Packs a directory as a build context.
 
-use std::fs::{self, File, Metadata};
-use std::io::{self, BufWriter, Read, Seek};
-use std::os::unix::fs::MetadataExt;
+use std::fs::File;
+use std::io::{BufWriter, Seek};
 use std::path::{Path, PathBuf};
 
+use agent::archive::{Found, Preserve, Walk};
 use glob::Pattern;
-use tar::{Builder, EntryType, Header};
+use tar::Builder;
 
 use crate::context::{CONTEXT_BYTES_MAX, CONTEXT_FILES_MAX, ContextError};
 use crate::filter::matching;
@@ -26,9 +26,9 @@ pub fn pack(directory: &Path, sources: &[impl AsRef<str>], ignore: &Ignore) -> R
     };
     let temporary = |source| ContextError::Io { path: std::env::temp_dir(), source };
     let mut builder = Builder::new(BufWriter::new(tempfile::tempfile().map_err(temporary)?));
-    for (name, metadata) in files {
-        let path = directory.join(&name);
-        append(&mut builder, &path, &name, &metadata).map_err(|source| ContextError::Io { path, source })?;
+    for found in files {
+        let appended = found.open().and_then(|opened| opened.append(&mut builder, Preserve::Permissions));
+        appended.map_err(|source| ContextError::Io { path: found.path, source })?;
     }
     let mut file = builder.into_inner().and_then(|buffer| Ok(buffer.into_inner()?)).map_err(temporary)?;
     file.rewind().map_err(temporary)?;
@@ -60,55 +60,39 @@ impl Wanted {
 
 /// Lists the selected files. Returns `None` if a source is or leads through a symbolic link, whose target may be anywhere in the
 /// context.
-fn list(root: &Path, patterns: &[Wanted], ignore: &Ignore) -> Result<Option<Vec<(PathBuf, Metadata)>>, ContextError> {
-    let (mut files, mut bytes, mut directories) = (Vec::new(), 0, vec![PathBuf::new()]);
-    while let Some(directory) = directories.pop() {
-        let unreadable = |source| ContextError::Io { path: root.join(&directory), source };
-        for entry in fs::read_dir(root.join(&directory)).map_err(unreadable)? {
-            let entry = entry.map_err(unreadable)?;
-            let name = directory.join(entry.file_name());
-            let text = name.to_string_lossy();
-            let is_file = entry.file_type().is_ok_and(|kind| kind.is_file());
-            let Some(longest) =
-                patterns.iter().filter(|wanted| wanted.matches(&text, is_file)).map(|wanted| wanted.parts.len()).max()
-            else {
-                continue;
-            };
-            let (metadata, is_excluded) = (entry.metadata().map_err(unreadable)?, ignore.excludes(&text));
-            if metadata.is_dir() && (!is_excluded || ignore.may_include_below(&text)) {
-                directories.push(name.clone());
-            }
-            if is_excluded || !(metadata.is_dir() || metadata.is_file() || metadata.is_symlink()) {
-                continue;
-            }
-            if metadata.is_symlink() && name.iter().count() <= longest {
-                return Ok(None);
-            }
-            bytes += if metadata.is_file() { metadata.len() } else { 0 };
-            files.push((name, metadata));
-            if bytes > CONTEXT_BYTES_MAX || files.len() > CONTEXT_FILES_MAX {
-                return Err(ContextError::TooLarge);
-            }
+fn list(root: &Path, patterns: &[Wanted], ignore: &Ignore) -> Result<Option<Vec<Found>>, ContextError> {
+    let metadata = root.metadata().map_err(|source| ContextError::Io { path: root.to_owned(), source })?;
+    let mut walk = Walk::new(Found { path: root.to_owned(), name: PathBuf::new(), metadata });
+    let mut files = Vec::new();
+    let mut bytes = 0;
+
+    while let Some(found) = walk.next() {
+        let unreadable = |source| ContextError::Io { path: found.path.clone(), source };
+        let text = found.name.to_string_lossy();
+        if text.is_empty() {
+            walk.enter(&found).map_err(unreadable)?;
+            continue;
+        }
+
+        let matching = patterns.iter().filter(|wanted| wanted.matches(&text, found.metadata.is_file()));
+        let Some(longest) = matching.map(|wanted| wanted.parts.len()).max() else { continue };
+
+        let is_excluded = ignore.excludes(&text);
+        if found.metadata.is_dir() && (!is_excluded || ignore.may_include_below(&text)) {
+            walk.enter(&found).map_err(unreadable)?;
+        }
+        if is_excluded || found.is_special() {
+            continue;
+        }
+        if found.metadata.is_symlink() && found.name.iter().count() <= longest {
+            return Ok(None);
+        }
+
+        bytes += if found.metadata.is_file() { found.metadata.len() } else { 0 };
+        files.push(found);
+        if bytes > CONTEXT_BYTES_MAX || files.len() > CONTEXT_FILES_MAX {
+            return Err(ContextError::TooLarge);
         }
     }
     Ok(Some(files))
-}
-
-fn append(builder: &mut Builder<BufWriter<File>>, path: &Path, name: &Path, metadata: &Metadata) -> io::Result<()> {
-    let mut header = Header::new_gnu();
-    header.set_mode(metadata.mode() & 0o7777);
-    header.set_mtime(u64::try_from(metadata.mtime()).unwrap_or(0));
-    header.set_size(0);
-    if metadata.is_symlink() {
-        header.set_entry_type(EntryType::Symlink);
-        builder.append_link(&mut header, name, fs::read_link(path)?)
-    } else if metadata.is_dir() {
-        header.set_entry_type(EntryType::Directory);
-        builder.append_data(&mut header, name, io::empty())
-    } else {
-        header.set_size(metadata.len());
-        let mut content = File::open(path)?.take(metadata.len());
-        builder.append_data(&mut header, name, &mut content)?;
-        if content.limit() == 0 { Ok(()) } else { Err(io::Error::other("the file was truncated while it was being read")) }
-    }
 }

@@ -5,13 +5,12 @@ use std::time::UNIX_EPOCH;
 
 use api::wire::Egress;
 use axum::http::StatusCode;
+use jiff::Timestamp;
 use machines::fork::wants_internet;
 use machines::locator::Found;
 use node::settings::Record;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 use types::{MachineId, NodeId};
 use uuid::Uuid;
 
@@ -158,14 +157,20 @@ pub(crate) fn date(unix_ms: u64) -> String {
     exact_date(i128::from(unix_ms) * 1_000_000)
 }
 
+/// The Unix time at which the year 1 begins. RFC 3339 has no earlier ones.
+const FIRST_SECOND: i64 = -62_135_596_800;
+
 /// Formats a Unix time in nanoseconds as RFC 3339. Times that are out of range become 1970.
 pub(crate) fn exact_date(unix_ns: i128) -> String {
-    let date = OffsetDateTime::from_unix_timestamp_nanos(unix_ns).ok().filter(|date| date.year() > 0);
-    date.and_then(|date| date.format(&Rfc3339).ok()).unwrap_or_else(|| "1970-01-01T00:00:00Z".to_owned())
+    Timestamp::from_nanosecond(unix_ns)
+        .ok()
+        .filter(|at| at.as_second() >= FIRST_SECOND)
+        .unwrap_or(Timestamp::UNIX_EPOCH)
+        .to_string()
 }
 
 pub(crate) fn unix_ms_of(date: &str) -> Option<u64> {
-    Some((OffsetDateTime::parse(date, &Rfc3339).ok()?.unix_timestamp_nanos() / 1_000_000).try_into().unwrap_or(0))
+    Some(date.parse::<Timestamp>().ok()?.as_millisecond().try_into().unwrap_or(0))
 }
 
 /// Refuses with 409 if the sandbox is paused.

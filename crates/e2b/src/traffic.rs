@@ -8,7 +8,6 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, Version, header};
 use axum::response::{IntoResponse, Response};
 use hyper::upgrade::OnUpgrade;
-use hyper_util::rt::TokioIo;
 use machines::locator::Found;
 use serde::{Deserialize, Serialize};
 use tokio_util::io::InspectReader;
@@ -184,9 +183,7 @@ async fn tunnel(local: &LocalSandbox, port: u16, mut request: Request) -> Result
         }
     }
     let broke = |error| Refusal::new(StatusCode::BAD_GATEWAY, format!("port {port} of the sandbox did not respond: {error}"));
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(broke)?;
-    tokio::spawn(connection.with_upgrades());
-    let mut response = sender.send_request(request).await.map_err(broke)?;
+    let mut response = api::http1::send(stream, request).await.map_err(broke)?;
     // The guest's HTTP version and `Connection` header must not affect the client's connection.
     *response.version_mut() = Version::HTTP_11;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {

@@ -224,7 +224,7 @@ impl Identity {
         let both = CertifiedKey::new(chain, signer);
         both.keys_match().map_err(|error| bad_key(&error))?;
         let shown = Arc::new(Shown(RwLock::new(Arc::new(both))));
-        let text = |bytes: &[u8]| types::text::decode(bytes.to_vec()).unwrap_or_default();
+        let text = |bytes: &[u8]| types::text::decode(bytes).unwrap_or_default();
         Ok(Self { certificate, certificate_pem: text(certificate_pem), key_pem: text(key_pem), shown })
     }
 

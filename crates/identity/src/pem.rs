@@ -68,13 +68,13 @@ pub fn key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, PemError> {
 
 /// Decodes the file, normalizes its line endings and trims whitespace added by copy and paste.
 fn lines(pem: &[u8]) -> Result<String, PemError> {
-    let text = text::decode(pem.to_vec())?;
+    let text = text::decode(pem)?;
     Ok(text.lines().flat_map(|line| [line.trim(), "\n"]).collect())
 }
 
 fn cause(text: &str, error: &Error, wanted: &'static str) -> PemError {
     let Some(first) = text.lines().find(|line| line.contains(BEGIN)) else { return PemError::Missing { wanted } };
-    let label = first.strip_prefix(BEGIN).and_then(|rest| rest.strip_suffix(DASHES));
+    let label = first.strip_circumfix(BEGIN, DASHES);
     match label {
         _ if text.contains("\\n") => PemError::Escaped,
         None if !first.starts_with(BEGIN) => PemError::Around,

@@ -3,11 +3,10 @@
 
 use std::io;
 
-pub use agent::client::files::{
-    describe_exit, file_request, in_working_directory, is_relative, keeping_owner, shell, variables,
-};
+pub use agent::client::files::{describe_exit, file_request, in_working_directory, is_relative, shell, variables};
+pub use agent::client::old_agents::keeping_owner;
 use agent::client::{self, GuestError};
-use agent::protocol::{Exec, Exit, FromAgent, PIECE, REVISION_SPAWN, ToAgent};
+use agent::protocol::{Exec, Exit, FromAgent, PIECE, ToAgent};
 use agent::sandbox::{Entry, WRITE_BUFFER_BYTES};
 use node::peers::Stream;
 use thiserror::Error;
@@ -55,7 +54,7 @@ impl AgentError {
 /// # Errors
 /// [`GuestError::Older`] with `consequence` if it is too old; other errors if the connection fails.
 pub async fn check_revision(agent: &mut Agent, consequence: &'static str) -> Result<(), GuestError> {
-    if agent.revision().await? < REVISION_SPAWN { Err(GuestError::Older(consequence)) } else { Ok(()) }
+    if agent.capabilities().await?.sandbox { Ok(()) } else { Err(GuestError::Older(consequence)) }
 }
 
 /// Sends a request, and returns the first response.
@@ -115,7 +114,7 @@ pub async fn output_of(agent: &mut Agent, program: Exec) -> Result<String, Agent
         match agent.receiver.receive().await? {
             FromAgent::Stdout(bytes) | FromAgent::Stderr(bytes) if output.len() < OUTPUT_BYTES_MAX => output.extend(bytes),
             FromAgent::Stdout(_) | FromAgent::Stderr(_) => {}
-            FromAgent::Exited(Exit::Status(0)) => return Ok(String::from_utf8_lossy(&output).into_owned()),
+            FromAgent::Exited(Exit::Status(0)) => return Ok(String::from_utf8_lossy_owned(output)),
             FromAgent::Exited(exit) => return Err(AgentError::program(exit, &output)),
             _ => return Err(GuestError::Unexpected.into()),
         }

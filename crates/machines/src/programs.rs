@@ -8,6 +8,7 @@ use agent::protocol::{Exec, Exit, Failed, FromAgent, PIECE, ToAgent};
 use agent::sandbox::{Entry, FileOperation, FileOrder, NO_USER, ProgramAction, ProgramSelector, Spawn, VARIABLES};
 use api::wire::{DirectoryAnswer, EvalAnswer, EvalRequest, ExecAnswer, ExecRequest, FileEntry, FileQuery};
 use api::{Caller, ErrorCode};
+use membership::ServiceError;
 use membership::{LocalNode, OperationError};
 use rustix::fs::FileType;
 use rustix::io::Errno;
@@ -363,14 +364,39 @@ async fn relay_evaluation(
     }
 }
 
+/// An operation that has failed inside a guest.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+struct GuestRefusal {
+    code: ErrorCode,
+    message: String,
+    remedy: &'static str,
+    errno: i32,
+}
+
+impl ServiceError for GuestRefusal {
+    fn code(&self) -> ErrorCode {
+        self.code
+    }
+
+    fn remedy(&self) -> &str {
+        self.remedy
+    }
+
+    fn errno(&self) -> Option<i32> {
+        Some(self.errno).filter(|errno| *errno != 0)
+    }
+}
+
 fn refusal(code: ErrorCode, failed: &Failed) -> OperationError {
-    if failed.errno == NO_USER {
-        return OperationError::new(code, "the guest has no such user or group", "name one of its /etc/passwd, or give a UID");
-    }
-    if failed.errno == Errno::NOSPC.raw_os_error() {
-        return OperationError::new(code, "the guest's disk is full", "remove files in the machine, or use a larger disk");
-    }
-    OperationError::new(code, format!("{:.1000}", failed.message), "check the path, the user and the directory")
+    let (message, remedy) = match failed.errno {
+        NO_USER => ("the guest has no such user or group".to_owned(), "name one of its /etc/passwd, or give a UID"),
+        errno if errno == Errno::NOSPC.raw_os_error() => {
+            ("the guest's disk is full".to_owned(), "remove files in the machine, or use a larger disk")
+        }
+        _ => (format!("{:.1000}", failed.message), "check the path, the user and the directory"),
+    };
+    OperationError::Service(Arc::new(GuestRefusal { code, message, remedy, errno: failed.errno }))
 }
 
 fn file_code(failed: &Failed) -> ErrorCode {

@@ -31,6 +31,7 @@ use storage::paused::record_of;
 use storage::saved::{RecordedMachine, SavedMachine};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use types::Backoff;
 use types::{Digest, MachineId, NodeId, Reason};
 use uuid::Uuid;
 
@@ -434,7 +435,7 @@ impl Shutdown {
         }
 
         let this = &self;
-        let mut delay = RESUME_DELAY_MIN;
+        let mut backoff = Backoff::new(RESUME_DELAY_MIN, RESUME_DELAY_MAX);
         loop {
             if !SavedMachine::unrecorded(&self.local).is_empty() {
                 wait_for_registration(member).await;
@@ -472,8 +473,7 @@ impl Shutdown {
                 }
             });
             resuming.await;
-            sleep(delay).await;
-            delay = (delay * 2).min(RESUME_DELAY_MAX);
+            sleep(backoff.next_delay()).await;
         }
     }
 

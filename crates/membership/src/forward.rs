@@ -1,6 +1,5 @@
 //! HTTP requests to other members: the same API as on a node's socket, over QUIC streams.
 
-use std::convert::Infallible;
 use std::error::Error;
 
 use api::caller::{CALLER, Caller};
@@ -12,7 +11,6 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::{Request, Response, StatusCode, header};
-use hyper_util::rt::TokioIo;
 use node::peers::Stream;
 use types::NodeId;
 
@@ -92,7 +90,8 @@ impl Membership {
             let lane = request.extensions().get().copied().unwrap_or_default();
             let connecting = self.consensus.stale().nodes.get(&node).map(|known| self.connector.connect(node, known, lane));
             let stream = connecting.ok_or_else(|| ClusterError::UnknownNode(node.to_string()))?.await;
-            let sent = send_on(stream.map_err(|detail| ClusterError::NodeUnreachable { node, detail })?, request).await;
+            let sent =
+                api::http1::send(stream.map_err(|detail| ClusterError::NodeUnreachable { node, detail })?, request).await;
             sent.map_err(|error| ClusterError::NoAnswer { node, detail: error.to_string() })
         })
     }
@@ -113,16 +112,6 @@ impl Membership {
     }
 }
 
-/// Sends a request on a stream to another node.
-///
-/// # Errors
-/// Fails if the stream is closed early, or if the response is not HTTP.
-pub async fn send_on(stream: impl Stream + 'static, request: Request<Body>) -> Result<Response<Incoming>, hyper::Error> {
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(connection.with_upgrades());
-    sender.send_request(request).await
-}
-
 /// Reads a whole response into memory.
 ///
 /// # Errors
@@ -136,5 +125,5 @@ pub async fn read_whole(response: Response<Incoming>) -> Result<(StatusCode, Byt
 /// Returns a body that consists of these bytes.
 #[must_use]
 pub fn whole(bytes: Bytes) -> Body {
-    Full::new(bytes).map_err(|never: Infallible| match never {}).boxed_unsync()
+    Full::new(bytes).map_err(|never: !| match never {}).boxed_unsync()
 }

@@ -535,3 +535,24 @@ impl Membership {
         node.map(|node| (node.facts.name.clone(), node.role)).ok_or_else(refused)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn voter_of_another_log_format_is_refused_with_the_upgrade_steps() {
+        let address = SocketAddr::from(([192, 0, 2, 1], 7117));
+        let reply = Reply::Clock { unix_ms: 1 };
+        check_voter_format(address, &encode(&reply)).unwrap();
+
+        for format in [&[][..], &[NEWEST - 1], &[NEWEST + 1]] {
+            let encoded = [&postcard::to_vec(&reply).unwrap(), format].concat();
+            let Err(JoinError::Refused { message, remedy }) = check_voter_format(address, &encoded) else {
+                panic!("{format:?} was accepted");
+            };
+            assert!(message.contains("the voter at 192.0.2.1:7117 has"), "{message}");
+            assert_eq!(remedy, UPGRADE_ALL_NODES);
+        }
+    }
+}

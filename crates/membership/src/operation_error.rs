@@ -49,6 +49,11 @@ pub trait ServiceError: std::error::Error + Send + Sync + 'static {
 
     /// Returns one line that says how to fix the error.
     fn remedy(&self) -> &str;
+
+    /// Returns the Linux error number of the operation in a guest that has failed.
+    fn errno(&self) -> Option<i32> {
+        None
+    }
 }
 
 /// Error of an operation. [`code`](OperationError::code) is for other programs, and `Display` for people.
@@ -147,11 +152,24 @@ impl OperationError {
         }
     }
 
+    /// Returns the Linux error number, if an operation in a guest has failed.
+    #[must_use]
+    pub fn errno(&self) -> Option<i32> {
+        let Self::Service(error) = self else { return None };
+        error.errno()
+    }
+
     /// Returns the error as the body of an API response.
     #[must_use]
     pub fn body(&self) -> ErrorBody {
         let reason = self.reason().map(|reason| reason.code().to_owned());
-        ErrorBody { code: self.code().to_owned(), message: self.to_string(), remedy: self.remedy(), reason }
+        ErrorBody {
+            code: self.code().to_owned(),
+            message: self.to_string(),
+            remedy: self.remedy(),
+            reason,
+            errno: self.errno(),
+        }
     }
 
     /// Converts the error into an entry in the failure list of a batch response. `id` names the item that failed.

@@ -15,7 +15,7 @@ pub fn dns(bytes: &[u8]) {
         assert_eq!(Query::parse(&query.message).as_ref(), Some(&query));
     }
     assert!(addresses(bytes).len() * 4 <= bytes.len());
-    assert!(crate::proxy::status_of(bytes).is_none() || bytes.starts_with(b"HTTP/1."));
+    assert!(!matches!(crate::proxy::status_of(bytes), Ok(Some(_))) || bytes.trim_ascii_start().starts_with(b"HTTP/1."));
 }
 
 /// Fuzzes host firewall rules. Tracing a packet must terminate, whatever jumps the rules contain.

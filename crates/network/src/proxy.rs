@@ -25,6 +25,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum size of the head of a response to `CONNECT`, and of a forwarded message, in bytes.
 const HEAD_BYTES_MAX: usize = 32 << 10;
+const HEADERS_MAX: usize = 100;
 /// Minimum interval between two warnings, since guests can cause any number of failures.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 const DEFAULT_PORT: u16 = 80;
@@ -93,7 +94,7 @@ impl HttpProxy {
         };
         let (credentials, host) = rest.rsplit_once('@').map_or((None, rest), |(credentials, host)| (Some(credentials), host));
 
-        let authority: hyper::http::uri::Authority = host.strip_suffix('/').unwrap_or(host).parse().map_err(|_| invalid())?;
+        let authority: hyper::http::uri::Authority = host.trim_suffix('/').parse().map_err(|_| invalid())?;
         let port = match authority.port_u16() {
             Some(port @ 1..) => port,
             None if authority.as_str() == authority.host() => DEFAULT_PORT,
@@ -117,8 +118,7 @@ impl HttpProxy {
 
         let mut stream = upstream::connect(&*self.address).await?;
         stream.write_all(&request).await?;
-        let head = timeout(RESPONSE_TIMEOUT, read_head(&mut stream)).await.map_err(io::Error::from)??;
-        match status_of(&head).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "its response is not HTTP"))? {
+        match timeout(RESPONSE_TIMEOUT, read_status(&mut stream)).await.map_err(io::Error::from)?? {
             200..300 => Ok(stream),
             407 => Err(ProxyError::Unauthorized),
             status @ 400..500 => Err(ProxyError::Forbidden(status)),
@@ -173,11 +173,7 @@ impl HttpProxy {
             request.headers_mut().insert(PROXY_AUTHORIZATION, authorization.clone());
         }
 
-        let stream = TokioIo::new(upstream::connect(&*self.address).await?);
-        let mut http = hyper::client::conn::http1::Builder::new();
-        let (mut sender, connection) = http.preserve_header_case(true).handshake(stream).await.map_err(io::Error::other)?;
-        tokio::spawn(connection);
-        sender.send_request(request).await.map_err(io::Error::other)
+        api::http1::send(upstream::connect(&*self.address).await?, request).await.map_err(io::Error::other)
     }
 }
 
@@ -193,21 +189,27 @@ fn basic_authorization(credentials: &str) -> HeaderValue {
     value
 }
 
-/// Reads the head of a response. It reads single bytes, because the data that follows belongs to the tunnel.
-async fn read_head(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+/// Reads the head of a response, and returns its status. It reads single bytes, because the data that follows belongs to the tunnel.
+async fn read_status(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<u16> {
     let mut head = Vec::new();
-    while !head.ends_with(b"\n\r\n") && !head.ends_with(b"\n\n") {
-        if head.len() == HEAD_BYTES_MAX {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "its response is too long"));
-        }
+    while head.len() < HEAD_BYTES_MAX {
         head.push(stream.read_u8().await?);
+        if head.ends_with(b"\n")
+            && let Some(status) = status_of(&head)?
+        {
+            return Ok(status);
+        }
     }
-    Ok(head)
+    Err(io::Error::new(io::ErrorKind::InvalidData, "its response is too long"))
 }
 
-pub(crate) fn status_of(head: &[u8]) -> Option<u16> {
-    let mut words = head.strip_prefix(b"HTTP/1.")?.split(u8::is_ascii_whitespace);
-    std::str::from_utf8(words.nth(1)?).ok()?.parse().ok().filter(|status| (100..600).contains(status))
+/// Returns the status in the head of a response, or `None` if the head is incomplete.
+pub(crate) fn status_of(head: &[u8]) -> io::Result<Option<u16>> {
+    let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+    let mut response = httparse::Response::new(&mut headers);
+
+    let parsed = response.parse(head).map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "its response is not HTTP"))?;
+    Ok(response.code.filter(|_| parsed.is_complete()))
 }
 
 #[cfg(test)]
@@ -241,7 +243,7 @@ mod tests {
     async fn data_that_follows_the_response_stays_in_the_tunnel() {
         for response in ["HTTP/1.1 200 Connection established\r\nVia: a\r\n\r\nSSH", "HTTP/1.0 200\n\nSSH"] {
             let mut stream = response.as_bytes();
-            assert_eq!(status_of(&read_head(&mut stream).await.unwrap()), Some(200));
+            assert_eq!(read_status(&mut stream).await.unwrap(), 200);
             assert_eq!(stream, b"SSH");
         }
     }

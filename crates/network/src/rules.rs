@@ -214,7 +214,7 @@ fn range(text: &str) -> Option<IpNet> {
 
 fn name(text: &str) -> Option<String> {
     let name = text.trim().trim_end_matches('.').to_ascii_lowercase();
-    let labels = name.strip_prefix("*.").unwrap_or(&name);
+    let labels = name.trim_prefix("*.");
     let is_label =
         |label: &str| !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
     // Require a letter: an entry such as `10.0.0.256` is a mistyped IP address, not a host name.

@@ -4,6 +4,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::time::Duration;
 
+use resolv_conf::ScopedIp;
 use router::dns::{HEADER_BYTES, NOERROR, NOTIMP, PORT, Query, REFUSED, SERVFAIL};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, netdevice};
 use simple_dns::rdata::RData;
@@ -88,23 +89,27 @@ fn servers(configured: &[SocketAddr]) -> Vec<SocketAddr> {
 
 /// Parses resolv.conf(5). Defaults to localhost if there is no usable `nameserver` line.
 fn parse_resolv_conf(text: &str) -> Vec<SocketAddr> {
-    let server = |line: &str| {
-        let mut words = line.split(['#', ';']).next()?.split_whitespace();
-        if words.next()? == "nameserver" { parse_server(words.next()?) } else { None }
+    let lines: Vec<String> = text.lines().map(with_interface_index).collect();
+    // Like the C library, ignore lines that are invalid.
+    let (config, _errors) = resolv_conf::Config::parse_with_errors(lines.join("\n").as_bytes());
+
+    let address = |server: ScopedIp| match server {
+        ScopedIp::V6(address, Some(index)) => Some(SocketAddrV6::new(address, PORT, 0, index.parse().ok()?).into()),
+        server => Some(SocketAddr::new(server.into(), PORT)),
     };
-    let servers: Vec<SocketAddr> = text.lines().filter_map(server).collect();
+    let servers: Vec<SocketAddr> = config.nameservers.into_iter().filter_map(address).collect();
     if servers.is_empty() { vec![SocketAddr::from((Ipv4Addr::LOCALHOST, PORT))] } else { servers }
 }
 
-/// Parses a server address. An IPv6 address may be followed by `%` and an interface name or index.
-fn parse_server(text: &str) -> Option<SocketAddr> {
-    let Some((address, scope)) = text.split_once('%') else { return Some(SocketAddr::new(text.parse().ok()?, PORT)) };
-    let by_name = || {
+/// Replaces the interface name after an IPv6 address by its index. The parser would refuse a name such as `br-lan`.
+fn with_interface_index(line: &str) -> String {
+    let replaced = || {
+        let (address, rest) = line.split_once('%')?;
+        let name = rest.split([' ', '\t', '#', ';']).next()?;
         let socket = rustix::net::socket_with(AddressFamily::INET, SocketType::DGRAM, SocketFlags::CLOEXEC, None).ok()?;
-        netdevice::name_to_index(&socket, scope).ok()
+        Some(format!("{address}%{}", netdevice::name_to_index(&socket, name).ok()?))
     };
-    let index = by_name().or_else(|| scope.parse::<u32>().ok())?;
-    Some(SocketAddr::V6(SocketAddrV6::new(address.parse().ok()?, PORT, 0, index)))
+    replaced().unwrap_or_else(|| line.to_owned())
 }
 
 async fn send_query(server: SocketAddr, question: &[u8], is_tcp: bool) -> io::Result<Vec<u8>> {

@@ -291,7 +291,7 @@ fn rotated(directory: &Path) -> Result<Vec<(u64, PathBuf)>, AuditError> {
     for entry in std::fs::read_dir(directory).map_err(failed)? {
         let path = entry.map_err(failed)?.path();
         let name = path.file_name().and_then(|name| name.to_str());
-        let last = name.and_then(|name| name.strip_prefix("audit-")?.strip_suffix(".jsonl")?.parse::<u64>().ok());
+        let last = name.and_then(|name| name.strip_circumfix("audit-", ".jsonl")?.parse::<u64>().ok());
         found.extend(last.map(|last| (last, path)));
     }
     Ok(found)

@@ -91,7 +91,7 @@ pub fn origin_digest(history: &History) -> Option<String> {
 #[must_use]
 pub fn machine_answer(service: &Service, view: MachineView) -> MachineAnswer {
     let MachineView { machine: facts, usage, console, console_dropped_bytes, residency: here } = view;
-    let console = Console { tail: String::from_utf8_lossy(&console).into_owned(), dropped_bytes: console_dropped_bytes };
+    let console = Console { tail: String::from_utf8_lossy_owned(console), dropped_bytes: console_dropped_bytes };
     let digest = service.images().digests().get(&facts.image).copied();
     let machine = machine(&facts, digest, |_| here.as_ref().map(engine::Residency::settled_percent));
     let cpu = service.machines().cpu_of(facts.class);

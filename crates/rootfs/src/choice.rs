@@ -86,7 +86,7 @@ fn match_kind(image: &Candidate, wanted: &str) -> Option<Match> {
             tag.is_none().then_some(Match::Repository)
         }
     });
-    let digits = wanted.strip_prefix("sha256:").unwrap_or(wanted);
+    let digits = wanted.trim_prefix("sha256:");
     by_name.min().or((digits.len() >= SHORT_ID && image.id.starts_with(digits)).then_some(Match::Id))
 }
 

@@ -2,6 +2,9 @@
 
 use std::net::Ipv4Addr;
 
+use simple_dns::rdata::{self, RData};
+use simple_dns::{CLASS, Name, Packet, PacketFlag, ResourceRecord};
+
 // DNS sizes and codes from RFC 1035, sections 2.3.4, 3.2.3 and 4.1.1.
 /// The DNS port.
 pub const PORT: u16 = 53;
@@ -10,6 +13,8 @@ pub const HEADER_BYTES: usize = 12;
 const LABEL_BYTES_MAX: usize = 63;
 const NAME_BYTES_MAX: usize = 255;
 const DATAGRAM_BYTES_MAX: usize = 512;
+/// Size of a record with an IPv4 address, whose name points to that of the question.
+const ADDRESS_RECORD_BYTES: usize = 16;
 /// The record type of an IPv4 address.
 pub const A: u16 = 1;
 /// The record type of a reverse lookup.
@@ -32,7 +37,7 @@ pub const NOTIMP: u8 = 4;
 pub const REFUSED: u8 = 5;
 
 /// Time for which a guest may cache the records that are built here, in seconds.
-const TTL_S: u8 = 10;
+const TTL_S: u32 = 10;
 
 /// A guest's query.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,33 +86,23 @@ impl Query {
         // Build the header: the guest's query ID, the flag RD (recursion desired), and a question count of 1.
         let mut message = vec![header[0], header[1], 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
         message.extend_from_slice(section);
+
+        // Each response starts from this message.
+        Packet::parse(&message).ok()?;
         Some(Self { name: labels.join("."), kind, message })
     }
 
     /// Returns a response without records.
     #[must_use]
     pub fn empty_response(&self, code: u8) -> Vec<u8> {
-        let mut response = self.message.clone();
-        // Set the flags QR (response) and RA (recursion available).
-        response[2] |= 0x80;
-        response[3] = 0x80 | code;
-        response
+        self.response(code, Vec::new())
     }
 
     /// Returns the response for a name that has only these addresses. It has as many as fit into a datagram.
     #[must_use]
     pub fn address_response(&self, addresses: impl IntoIterator<Item = Ipv4Addr>) -> Vec<u8> {
-        let mut response = self.empty_response(NOERROR);
-        if self.kind != A {
-            return response;
-        }
-
-        for address in addresses {
-            if !self.add_record(&mut response, &address.octets()) {
-                break;
-            }
-        }
-        response
+        let count = if self.kind == A { (DATAGRAM_BYTES_MAX - self.message.len()) / ADDRESS_RECORD_BYTES } else { 0 };
+        self.response(NOERROR, addresses.into_iter().take(count).map(|address| RData::A(address.into())).collect())
     }
 
     /// Returns the address of a reverse lookup.
@@ -121,35 +116,19 @@ impl Query {
     /// Returns the response to a reverse lookup. It has no record if DNS cannot express the name.
     #[must_use]
     pub fn name_response(&self, name: &str) -> Vec<u8> {
-        let mut response = self.empty_response(NOERROR);
-        let mut encoded = Vec::new();
-        for label in name.split('.') {
-            match u8::try_from(label.len()) {
-                Ok(len) if (1..=LABEL_BYTES_MAX).contains(&label.len()) => encoded.push(len),
-                _ => return response,
-            }
-            encoded.extend_from_slice(label.as_bytes());
-        }
-        encoded.push(0);
-
-        self.add_record(&mut response, &encoded);
-        response
+        let record = Name::new(name).ok().map(|name| RData::PTR(rdata::PTR(name)));
+        self.response(NOERROR, Vec::from_iter(record))
     }
 
-    /// Appends a record of the queried name and type, if it fits. Returns whether it did.
-    fn add_record(&self, response: &mut Vec<u8>, data: &[u8]) -> bool {
-        let Ok(len) = u8::try_from(data.len()) else { return false };
-        let [kind_high, kind_low] = self.kind.to_be_bytes();
-        // A pointer to the question's name, the type, the class, the TTL, and the length of the data.
-        let header = [0xc0, 12, kind_high, kind_low, 0, 1, 0, 0, 0, TTL_S, 0, len];
-        if response.len() + header.len() + data.len() > DATAGRAM_BYTES_MAX {
-            return false;
-        }
+    /// Returns a response with these records for the queried name.
+    fn response(&self, code: u8, records: Vec<RData<'_>>) -> Vec<u8> {
+        let mut response = Packet::parse(&self.message).expect("`parse` has built a valid query").into_reply();
+        response.set_flags(PacketFlag::RECURSION_DESIRED | PacketFlag::RECURSION_AVAILABLE);
+        *response.rcode_mut() = u16::from(code).into();
 
-        response[7] += 1;
-        response.extend_from_slice(&header);
-        response.extend_from_slice(data);
-        true
+        let name = response.questions[0].qname.clone();
+        response.answers.extend(records.into_iter().map(|data| ResourceRecord::new(name.clone(), CLASS::IN, TTL_S, data)));
+        response.build_bytes_vec_compressed().expect("the names are valid")
     }
 }
 

@@ -1,6 +1,5 @@
 //! Handlers for builds from images and Dockerfiles.
 
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -133,7 +132,7 @@ fn start(app: App, caller: Caller, prepared: PreparedBuild<'static>, context: st
     let lines = stream::unfold(receiver, |mut receiver| async move {
         let line =
             tokio::time::timeout(HEARTBEAT_INTERVAL, receiver.recv()).await.unwrap_or(Some(Bytes::from_static(b"\n")))?;
-        Some((Ok::<Bytes, Infallible>(line), receiver))
+        Some((Ok::<Bytes, !>(line), receiver))
     });
     ([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response()
 }

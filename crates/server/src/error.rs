@@ -21,6 +21,7 @@ pub struct ApiError {
     message: String,
     remedy: String,
     reason: Option<Reason>,
+    errno: Option<i32>,
     closes: bool,
 }
 
@@ -76,7 +77,7 @@ impl ApiError {
     }
 
     fn new(code: ErrorCode, message: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self { code, message: message.into(), remedy: remedy.into(), reason: None, closes: false }
+        Self { code, message: message.into(), remedy: remedy.into(), reason: None, errno: None, closes: false }
     }
 
     /// Makes the response close the connection, which is unusable because the rest of the body was not read.
@@ -88,7 +89,13 @@ impl ApiError {
     #[must_use]
     pub fn body(&self) -> ErrorBody {
         let reason = self.reason.map(|reason| reason.code().to_owned());
-        ErrorBody { code: self.code.as_str().to_owned(), message: self.message.clone(), remedy: self.remedy.clone(), reason }
+        ErrorBody {
+            code: self.code.as_str().to_owned(),
+            message: self.message.clone(),
+            remedy: self.remedy.clone(),
+            reason,
+            errno: self.errno,
+        }
     }
 }
 
@@ -96,7 +103,11 @@ impl From<OperationError> for ApiError {
     fn from(error: OperationError) -> Self {
         match error {
             OperationError::Denied(error) => error.into(),
-            other => Self { reason: other.reason(), ..Self::new(other.api_code(), other.to_string(), other.remedy()) },
+            other => Self {
+                reason: other.reason(),
+                errno: other.errno(),
+                ..Self::new(other.api_code(), other.to_string(), other.remedy())
+            },
         }
     }
 }

@@ -1,7 +1,5 @@
 //! Handler for the events of the cluster.
 
-use std::convert::Infallible;
-
 use api::Caller;
 use api::wire::{ClusterEvent, EventsQuery};
 use axum::Extension;
@@ -31,7 +29,7 @@ pub(crate) async fn follow(
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,
     QueryOf(mut query): QueryOf<EventsQuery>,
-) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, ApiError> {
+) -> Result<Sse<impl Stream<Item = Result<Event, !>>>, ApiError> {
     // A browser repeats the URL when it reconnects, so the header is the newer of the two.
     query.after = headers.get("last-event-id").and_then(|id| id.to_str().ok()).map(str::to_owned).or(query.after);
     let slot = app.stream_slot(&caller)?;

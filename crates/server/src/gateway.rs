@@ -1,6 +1,5 @@
 //! Listener for E2B's SDKs. One port serves both TLS and plain HTTP. By default, plain HTTP is accepted only from this host.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -94,7 +93,7 @@ impl Listener {
         let handler = service_fn(move |request: hyper::Request<Incoming>| {
             let handling = is_allowed.then(|| Arc::clone(&gateway).handle(request.map(Body::new), is_tls, &domain));
             async move {
-                Ok::<_, Infallible>(match handling {
+                Ok::<_, !>(match handling {
                     Some(handling) => handling.await,
                     None => e2b::bad_request("plain HTTP is accepted only from the node's own host: use https://"),
                 })

@@ -1,7 +1,5 @@
 //! Handlers that submit, list, follow, cancel and remove jobs.
 
-use std::convert::Infallible;
-
 use api::Caller;
 use api::wire::{ErrorAnswer, JobAnswer, JobRequest, JobsAnswer, RemovedAnswer};
 use axum::extract::State as Shared;
@@ -162,7 +160,7 @@ pub(crate) async fn events(
     Shared(app): Shared<App>,
     Extension(caller): Extension<Caller>,
     PathText(given): PathText,
-) -> Result<Sse<impl Stream<Item = Result<Event, Infallible>>>, ApiError> {
+) -> Result<Sse<impl Stream<Item = Result<Event, !>>>, ApiError> {
     let permit = app.stream_slot(&caller)?;
     let progress = app.services().jobs.progress(&caller, &given).await?;
     let events = stream::unfold((progress, permit), |(mut progress, permit)| async move {

@@ -1,6 +1,5 @@
 //! Handlers that run programs and code in a machine.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use api::Caller;
@@ -15,7 +14,7 @@ use machines::output::{self, Output, Outputs, encode};
 use super::app::{App, StreamSlot};
 use super::audit_log::ClientGone;
 use super::error::ApiError;
-use super::extract::{JsonBody, PathText};
+use super::extract::{LargeJsonBody, PathText};
 
 /// Interval of the empty lines that keep a quiet stream alive.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
@@ -44,11 +43,13 @@ pub(crate) async fn exec(
     Extension(caller): Extension<Caller>,
     Extension(gone): Extension<ClientGone>,
     PathText(id): PathText,
-    JsonBody(request): JsonBody<ExecRequest>,
+    LargeJsonBody(request, turn): LargeJsonBody<ExecRequest>,
 ) -> Result<Response, ApiError> {
     let (encoding, stream, max_bytes) = (request.encoding, request.stream, request.max_output_bytes);
     let slot = app.stream_slot(&caller)?;
     let outputs = app.services().programs.exec(&caller, &id, request).await?;
+    drop(turn);
+
     if stream { Ok(streamed(outputs, encoding, slot)) } else { gone.cancels(collected(outputs, encoding, max_bytes)).await }
 }
 
@@ -72,10 +73,12 @@ pub(crate) async fn eval(
     Extension(caller): Extension<Caller>,
     Extension(gone): Extension<ClientGone>,
     PathText(id): PathText,
-    JsonBody(request): JsonBody<EvalRequest>,
+    LargeJsonBody(request, turn): LargeJsonBody<EvalRequest>,
 ) -> Result<Response, ApiError> {
     let (stream, slot) = (request.stream, app.stream_slot(&caller)?);
     let outputs = app.services().programs.eval(&caller, &id, request).await?;
+    drop(turn);
+
     if stream {
         Ok(streamed(outputs, Encoding::Text, slot))
     } else {
@@ -99,7 +102,7 @@ fn streamed(outputs: Outputs, encoding: Encoding, slot: StreamSlot) -> Response 
                 Err(error) => lines.last(&OutputEvent::Error(error.body())),
             },
         };
-        Some((Ok::<String, Infallible>(text), (outputs, lines, slot)))
+        Some((Ok::<String, !>(text), (outputs, lines, slot)))
     });
     ([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response()
 }

@@ -8,7 +8,6 @@
 //!
 //! The proxy resolves names itself, so a guest cannot choose the address that a secret is sent to.
 
-use std::convert::Infallible;
 use std::io;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -101,7 +100,7 @@ async fn connection(accepted: GuestStream, entry: Arc<()>, guest: ProxiedGuest) 
         async move {
             let refusal =
                 |(status, why): (StatusCode, String)| (status, format!("farfork's proxy for secrets: {why}\n")).into_response();
-            Ok::<_, Infallible>(session.handle(request).await.unwrap_or_else(refusal))
+            Ok::<_, !>(session.handle(request).await.unwrap_or_else(refusal))
         }
     });
     let mut http = hyper::server::conn::http1::Builder::new();
@@ -158,10 +157,7 @@ impl Session {
         } else {
             Box::new(self.guest.connect(host, HTTP).await?)
         };
-        let mut http = hyper::client::conn::http1::Builder::new();
-        let (sender, connection) =
-            http.preserve_header_case(true).handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-        tokio::spawn(connection.with_upgrades());
+        let sender = api::http1::connect(stream).await.map_err(io::Error::other)?;
         upstream.insert((host.to_owned(), sender)).1.send_request(request).await.map_err(io::Error::other)
     }
 }

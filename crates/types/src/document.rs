@@ -39,7 +39,7 @@ fn malformed(text: &str, mut error: toml::de::Error, may_quote: fn(&str) -> bool
     let wrong = |field: String, why| Wrong { line: line_of(text, at), field: without_tokens(&field), why };
     if let Some(unknown) = message.strip_prefix("unknown field `") {
         let (name, known) = unknown.split_once("`, ").unwrap_or((unknown, ""));
-        let parent = within.map(|within| within.strip_suffix(name).unwrap_or(&within).trim_end_matches('.').to_owned());
+        let parent = within.map(|within| within.trim_suffix(name).trim_end_matches('.').to_owned());
 
         // TOML allows an empty key, which would leave the message without a field.
         let name = if name.is_empty() { "\"\"" } else { name };

@@ -14,11 +14,13 @@
 //! | [`reason`] | reason codes for stopped machines and failed operations; CLI exit codes |
 //! | [`text`] | decoding of text files; escaping of unprintable characters |
 //! | `document` | TOML parsing with errors that name the line and the field |
+//! | [`backoff`] | delays between retries |
 //! | [`secret`] | redaction of secrets |
 //! | `system_calls` | the system calls that every jail allows |
 #![forbid(unsafe_code)]
 
 pub mod ancestry;
+pub mod backoff;
 #[cfg(feature = "document")]
 pub mod document;
 pub mod extents;
@@ -35,6 +37,7 @@ pub mod text;
 pub mod unit;
 pub mod volume;
 
+pub use backoff::Backoff;
 pub use extents::{ExtentMap, LayerIndex, Run, Source};
 pub use guards::Guard;
 pub use id::{Digest, Epoch, ImageId, MachineId, NodeId, Tenant};

@@ -1,6 +1,5 @@
 //! Redaction of secrets: tokens, and input values quoted in parser errors.
 
-use std::convert::Infallible;
 use std::fmt;
 use std::str::FromStr;
 
@@ -26,9 +25,9 @@ impl From<String> for Secret {
 }
 
 impl FromStr for Secret {
-    type Err = Infallible;
+    type Err = !;
 
-    fn from_str(text: &str) -> Result<Self, Infallible> {
+    fn from_str(text: &str) -> Result<Self, !> {
         Ok(Self(text.to_owned()))
     }
 }

@@ -14,51 +14,43 @@ pub enum TextError {
     },
     /// Invalid UTF-16 after a UTF-16 byte order mark.
     #[error("it is not valid UTF-16")]
-    BrokenUtf16 {
+    BrokenUtf16,
+    /// Text has no zero bytes, but text that is decoded with the wrong encoding often has.
+    #[error("it has a zero byte, as UTF-32 and UTF-16 without a byte order mark have")]
+    ZeroByte {
         /// Line number, starting at 1.
         line: usize,
     },
-    /// Every other byte is zero, which suggests UTF-16, but the byte order is not marked.
-    #[error("it is UTF-16 without a byte order mark; save it as UTF-8")]
-    Unmarked,
-    /// UTF-32, which is not supported.
-    #[error("it is UTF-32; save it as UTF-8")]
-    Utf32,
 }
 
 impl TextError {
-    /// Returns the 1-based line number of the error.
+    /// Returns the 1-based line number of the error, if it is known.
     #[must_use]
-    pub fn line(self) -> usize {
+    pub fn line(self) -> Option<usize> {
         match self {
-            Self::NotUtf8 { line } | Self::BrokenUtf16 { line } => line,
-            Self::Unmarked | Self::Utf32 => 1,
+            Self::NotUtf8 { line } | Self::ZeroByte { line } => Some(line),
+            Self::BrokenUtf16 => None,
         }
     }
 }
 
-/// Decodes a text file. In the result, lines end with `\n` or `\r
-/// ` and there is no byte order mark.
+/// Decodes a text file. Its byte order mark chooses the encoding, and is not part of the result, whose lines end with LF or CR LF.
 ///
 /// # Errors
-/// [`TextError`] if the encoding is invalid, ambiguous or unsupported.
-pub fn decode(mut bytes: Vec<u8>) -> Result<String, TextError> {
-    let text = match &bytes[..] {
-        [0xFF, 0xFE, 0, 0, ..] | [0, 0, 0xFE, 0xFF, ..] => return Err(TextError::Utf32),
-        [0xFF, 0xFE, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
-        [0xFE, 0xFF, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
-        _ if is_unmarked_utf16(&bytes) => return Err(TextError::Unmarked),
-        _ => {
-            if bytes.starts_with(&[0xEF, 0xBB, 0xBF]) {
-                bytes.drain(..3);
-            }
-            String::from_utf8(bytes).map_err(|error| {
-                let before = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-                TextError::NotUtf8 { line: 1 + before.iter().filter(|byte| **byte == b'\n').count() }
-            })?
+/// [`TextError`] if the file is not text in that encoding.
+pub fn decode(bytes: &[u8]) -> Result<String, TextError> {
+    let text = match bytes {
+        [0xFF, 0xFE, rest @ ..] => String::from_utf16le(rest).map_err(|_| TextError::BrokenUtf16)?,
+        [0xFE, 0xFF, rest @ ..] => String::from_utf16be(rest).map_err(|_| TextError::BrokenUtf16)?,
+        [0xEF, 0xBB, 0xBF, rest @ ..] | rest => {
+            str::from_utf8(rest).map_err(|error| TextError::NotUtf8 { line: line_at(rest, error.valid_up_to()) })?.to_owned()
         }
     };
-    Ok(with_line_ends(text))
+
+    match text.find('\0') {
+        Some(at) => Err(TextError::ZeroByte { line: line_at(text.as_bytes(), at) }),
+        None => Ok(with_line_ends(text)),
+    }
 }
 
 /// Returns whether a character could control a terminal, break a line or reorder the surrounding text.
@@ -89,32 +81,17 @@ pub fn escape_unprintable(text: &str) -> String {
     escaped
 }
 
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, TextError> {
-    let (pairs, rest) = bytes.as_chunks::<2>();
-    let mut text = String::with_capacity(pairs.len());
-    for character in char::decode_utf16(pairs.iter().map(|pair| unit(*pair))) {
-        match character {
-            Ok(character) => text.push(character),
-            Err(_) => return Err(TextError::BrokenUtf16 { line: 1 + text.matches('\n').count() }),
-        }
-    }
-    if rest.is_empty() { Ok(text) } else { Err(TextError::BrokenUtf16 { line: 1 + text.matches('\n').count() }) }
-}
-
-fn is_unmarked_utf16(bytes: &[u8]) -> bool {
-    let (pairs, rest) = bytes.as_chunks::<2>();
-    let all = |is: fn(&[u8; 2]) -> bool| pairs.iter().all(is);
-    pairs.len() > 1 && rest.is_empty() && (all(|[a, b]| *a != 0 && *b == 0) || all(|[a, b]| *a == 0 && *b != 0))
+fn line_at(bytes: &[u8], offset: usize) -> usize {
+    1 + bytes[..offset].iter().filter(|byte| **byte == b'\n').count()
 }
 
 /// Normalizes line endings. Classic Mac OS and some spreadsheets end lines with a lone `\r`. In a file that uses `\n`, a lone
-/// `\r` is kept as content. `\r\r
-/// ` is a line ending that was converted twice.
+/// `\r` is kept as content. CR CR LF is a line ending that was converted twice.
 fn with_line_ends(text: String) -> String {
     if !text.contains('\r') {
         return text;
     }
-    let body = text.strip_suffix('\n').unwrap_or(&text);
+    let body = text.trim_suffix('\n');
     if !body.contains('\n') && body.trim_end_matches('\r').contains('\r') || !text.contains('\n') {
         return text.replace("\r\n", "\n").replace('\r', "\n");
     }
@@ -148,7 +125,7 @@ mod tests {
     #[test]
     fn all_encodings_decode_to_the_same_text() {
         let clean = "Zürich 😀\nb\n";
-        let lines = |bytes: Vec<u8>| decode(bytes).unwrap().lines().map(str::to_owned).collect::<Vec<_>>();
+        let lines = |bytes: Vec<u8>| decode(&bytes).unwrap().lines().map(str::to_owned).collect::<Vec<_>>();
         let crlf = clean.replace('\n', "\r\n");
         for (name, bytes) in [
             ("clean", clean.as_bytes().to_vec()),
@@ -162,8 +139,7 @@ mod tests {
         ] {
             assert_eq!(lines(bytes), ["Zürich 😀", "b"], "{name}");
         }
-        assert_eq!(decode(b"50 %\r100 %\nb\n".to_vec()).unwrap(), "50 %\r100 %\nb\n", "a lone CR inside a line is kept");
-        assert_eq!(decode(b"a\0b".to_vec()).unwrap(), "a\0b");
+        assert_eq!(decode(b"50 %\r100 %\nb\n").unwrap(), "50 %\r100 %\nb\n", "a lone CR inside a line is kept");
     }
 
     #[test]
@@ -172,12 +148,12 @@ mod tests {
         cut.pop();
         for (bytes, error) in [
             (b"a\n\xFFb".to_vec(), TextError::NotUtf8 { line: 2 }),
-            (cut, TextError::BrokenUtf16 { line: 2 }),
-            (utf16("one\n", u16::to_le_bytes), TextError::Unmarked),
-            (utf16("one\n", u16::to_be_bytes), TextError::Unmarked),
-            (b"\xFF\xFE\0\0a\0\0\0".to_vec(), TextError::Utf32),
+            (cut, TextError::BrokenUtf16),
+            (utf16("one\n", u16::to_le_bytes), TextError::ZeroByte { line: 1 }),
+            (utf16("one\n", u16::to_be_bytes), TextError::ZeroByte { line: 1 }),
+            (b"\xFF\xFE\0\0a\0\0\0".to_vec(), TextError::ZeroByte { line: 1 }),
         ] {
-            assert_eq!(decode(bytes), Err(error));
+            assert_eq!(decode(&bytes), Err(error));
         }
     }
 }

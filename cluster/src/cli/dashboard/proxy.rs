@@ -3,7 +3,6 @@
 //! The browser gets no token. Instead, a connection must come from a process of the same user, and a request to the API from the
 //! dashboard's own page.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -27,7 +26,7 @@ type Response = hyper::Response<Either<Incoming, Full<Bytes>>>;
 /// Serves the dashboard of the client's node.
 ///
 /// Returns only if the listener fails.
-pub(super) async fn serve(listener: TcpListener, client: Client) -> io::Result<Infallible> {
+pub(super) async fn serve(listener: TcpListener, client: Client) -> io::Result<!> {
     let own = listener.local_addr()?;
     loop {
         let (stream, from) = listener.accept().await?;
@@ -35,7 +34,7 @@ pub(super) async fn serve(listener: TcpListener, client: Client) -> io::Result<I
         stream.set_nodelay(true).unwrap_or_default();
         let handler = service_fn(move |request| {
             let client = client.clone();
-            async move { Ok::<_, Infallible>(handle(&client, is_allowed, request).await) }
+            async move { Ok::<_, !>(handle(&client, is_allowed, request).await) }
         });
         let mut http = hyper::server::conn::http1::Builder::new();
         http.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);

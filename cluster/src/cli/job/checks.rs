@@ -127,8 +127,8 @@ mod tests {
         for (contents, from, expected) in [
             ("{\"city\":1}\n{\"town\":2}\n", jsonl, "in, line 2: {input.city} cannot be filled in"),
             ("sep=;\nCITY;n\n\nBern;1\n", csv.clone(), "in, line 4: {input.city} cannot be filled in: the input has no such"),
-            ("city\n\"a\nb\"\nc\0\n", csv, "in, line 4: {input.city} cannot be filled in: its value has a zero byte"),
-            ("a\nb\0c\n", InputsFrom::Lines(path.clone()), "in, line 2: the input has a zero byte"),
+            ("city\n\"a\nb\"\nc\0\n", csv, "in, line 4: it has a zero byte"),
+            ("a\nb\0c\n", InputsFrom::Lines(path.clone()), "in, line 2: it has a zero byte"),
         ] {
             std::fs::write(&path, contents).unwrap();
             let error = spec(sh("echo {input.city}"), from).request().unwrap_err();

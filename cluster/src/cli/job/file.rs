@@ -134,7 +134,7 @@ pub fn read(path: &Path) -> Result<Spec, CliError> {
 /// [`JobError::File`] if the file is invalid.
 pub fn parse(bytes: Vec<u8>, path: &Path) -> Result<Spec, JobError> {
     let wrong = |line, field, why| JobError::File { file: path.to_owned(), line, field, why };
-    let text = decode(bytes).map_err(|error| wrong(error.line(), "the file".to_owned(), error.to_string()))?;
+    let text = decode(&bytes).map_err(|error| wrong(error.line().unwrap_or(1), "the file".to_owned(), error.to_string()))?;
 
     // TOML would keep the carriage returns in multi-line strings, where they break a script.
     let text = text.replace("\r\n", "\n");

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer};
 use tokio::time::{Instant, sleep, timeout};
+use types::Backoff;
 use types::profile::AVX_HINT;
 use uuid::Uuid;
 
@@ -55,7 +56,7 @@ pub(in crate::cli) async fn submit(
     }
     // Extend the timeout by one second per MiB of request size, for slow links.
     let limit = timeouts.silence + Duration::from_secs(bytes as u64 >> 20);
-    let mut backoff = Backoff::new(timeouts.submit);
+    let mut retries = Retries::new(timeouts.submit);
     let (mut is_reached, mut is_unknown) = (false, false);
     loop {
         let error = match timeout(limit, client.submit_job(request)).await {
@@ -73,7 +74,7 @@ pub(in crate::cli) async fn submit(
             ClientError::Refused { body, .. } => body.is_one_of(&[ErrorCode::OutcomeUnknown, ErrorCode::NoAnswer]),
             _ => !is_no_node,
         };
-        if !backoff.pause().await {
+        if !retries.pause().await {
             return Err(match request.key.clone().filter(|_| is_unknown) {
                 Some(key) => JobError::Unknown { key, timeout: timeouts.submit, source: error }.into(),
                 None => error.into(),
@@ -84,10 +85,10 @@ pub(in crate::cli) async fn submit(
 
 /// Repeats a request while its tenant's request rate refuses it.
 pub(super) async fn within_rate<T>(request: impl AsyncFn() -> Result<T, ClientError>) -> Result<T, ClientError> {
-    let mut backoff = Backoff::new(Timeouts::default().follow);
+    let mut retries = Retries::new(Timeouts::default().follow);
     loop {
         match request().await {
-            Err(ClientError::Refused { body, .. }) if body.is_one_of(&[ErrorCode::QuotaExceeded]) && backoff.pause().await => {}
+            Err(ClientError::Refused { body, .. }) if body.is_one_of(&[ErrorCode::QuotaExceeded]) && retries.pause().await => {}
             response => return response,
         }
     }
@@ -114,21 +115,22 @@ fn is_transient(error: &ClientError) -> bool {
     }
 }
 
-/// Exponential backoff for retries. It is reset by each successful response.
-struct Backoff {
+/// Retries until a timeout, which each successful response starts again.
+struct Retries {
     limit: Duration,
     since: Option<Instant>,
-    pause: Duration,
+    backoff: Backoff,
 }
 
-impl Backoff {
+impl Retries {
     fn new(limit: Duration) -> Self {
-        Self { limit, since: None, pause: RETRY_DELAY }
+        Self { limit, since: None, backoff: Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX).with_jitter(fastrand::u64(..)) }
     }
 
     /// Resets the backoff after a successful response.
     fn reset(&mut self) {
-        (self.since, self.pause) = (None, RETRY_DELAY);
+        self.since = None;
+        self.backoff.reset();
     }
 
     /// Waits before the next retry. Returns `false` once the timeout has expired.
@@ -137,8 +139,7 @@ impl Backoff {
         if since.elapsed() >= self.limit {
             return false;
         }
-        sleep(self.pause).await;
-        self.pause = (self.pause * 2).min(RETRY_DELAY_MAX);
+        sleep(self.backoff.next_delay()).await;
         true
     }
 }
@@ -188,10 +189,10 @@ impl<'a> Follower<'a> {
     ) -> Result<(), CliError> {
         /// A finished job's missing results count as lost after this many streams in a row bring no new result.
         const EMPTY_MAX: u32 = 3;
-        let (mut seen, mut backoff, mut empty) = (self.seen_none(tasks)?, Backoff::new(self.timeouts.follow), 0);
+        let (mut seen, mut retries, mut empty) = (self.seen_none(tasks)?, Retries::new(self.timeouts.follow), 0);
         while let Some(first) = seen.first_missing() {
             let before = seen.count();
-            match self.read_results(true, first, &mut seen, &mut backoff, &mut take).await {
+            match self.read_results(true, first, &mut seen, &mut retries, &mut take).await {
                 Ok(()) => {
                     empty = if seen.count() == before { empty + 1 } else { 0 };
                     if empty >= EMPTY_MAX && self.fetch_job().await?.value.job.is_ended {
@@ -201,7 +202,7 @@ impl<'a> Follower<'a> {
                         sleep(RETRY_DELAY).await;
                     }
                 }
-                Err(error) => self.retry_or_fail(error, &mut backoff).await?,
+                Err(error) => self.retry_or_fail(error, &mut retries).await?,
             }
         }
         Ok(())
@@ -225,12 +226,12 @@ impl<'a> Follower<'a> {
         tasks: u32,
         mut take: impl FnMut(&[u8], ResultHeader) -> Result<(), CliError>,
     ) -> Result<(), CliError> {
-        let (mut seen, mut backoff) = (self.seen_none(tasks)?, Backoff::new(self.timeouts.follow));
+        let (mut seen, mut retries) = (self.seen_none(tasks)?, Retries::new(self.timeouts.follow));
         loop {
             let first = seen.first_missing().unwrap_or(0);
-            match self.read_results(false, first, &mut seen, &mut backoff, &mut take).await {
+            match self.read_results(false, first, &mut seen, &mut retries, &mut take).await {
                 Ok(()) => return Ok(()),
-                Err(error) => self.retry_or_fail(error, &mut backoff).await?,
+                Err(error) => self.retry_or_fail(error, &mut retries).await?,
             }
         }
     }
@@ -248,7 +249,7 @@ impl<'a> Follower<'a> {
         follow: bool,
         first: u32,
         seen: &mut Seen,
-        backoff: &mut Backoff,
+        retries: &mut Retries,
         take: &mut impl FnMut(&[u8], ResultHeader) -> Result<(), CliError>,
     ) -> Result<(), CliError> {
         let invalid = |why: String| CliError::from(JobError::InvalidResponse { job: self.job, why });
@@ -263,7 +264,7 @@ impl<'a> Follower<'a> {
         };
         let mut pieces =
             self.open(self.client.job_results(&self.job.to_string(), ResultsQuery { follow, from: first })).await?;
-        backoff.reset();
+        retries.reset();
         let mut lines = Lines::default();
         loop {
             // A running job may send nothing for hours. With `follow`, silence counts as a timeout only if some finished task's
@@ -273,7 +274,7 @@ impl<'a> Follower<'a> {
                 Err(_) if !follow || self.ended.load(Ordering::Relaxed) > count => return Err(self.timeout_error().into()),
                 Err(_) => continue,
             };
-            backoff.reset();
+            retries.reset();
             let whole = match &piece {
                 Some(piece) => lines.take(piece),
                 None => lines.rest(),
@@ -289,26 +290,26 @@ impl<'a> Follower<'a> {
 
     /// Shows the job's progress, until it has finished.
     pub(super) async fn events(&self, mut show: impl FnMut(&JobAnswer)) -> Result<(), CliError> {
-        let mut backoff = Backoff::new(self.timeouts.follow);
+        let mut retries = Retries::new(self.timeouts.follow);
         loop {
-            match self.read_events(&mut backoff, &mut show).await {
+            match self.read_events(&mut retries, &mut show).await {
                 Ok(true) => return Ok(()),
                 Ok(false) => sleep(RETRY_DELAY).await,
-                Err(error) => self.retry_or_fail(error, &mut backoff).await?,
+                Err(error) => self.retry_or_fail(error, &mut retries).await?,
             }
         }
     }
 
     /// Reads events from one connection. Returns whether the last event reported that the job has finished.
-    async fn read_events(&self, backoff: &mut Backoff, show: &mut impl FnMut(&JobAnswer)) -> Result<bool, CliError> {
+    async fn read_events(&self, retries: &mut Retries, show: &mut impl FnMut(&JobAnswer)) -> Result<bool, CliError> {
         let invalid = |why: String| CliError::from(JobError::InvalidResponse { job: self.job, why });
         let mut pieces = self.open(self.client.job_events(&self.job.to_string())).await?;
-        backoff.reset();
+        retries.reset();
         let mut events = Events::default();
         loop {
             let piece = timeout(self.timeouts.silence, pieces.next()).await.map_err(|_| self.timeout_error())??;
             let Some(piece) = piece else { return Ok(false) };
-            backoff.reset();
+            retries.reset();
             for event in events.take(&piece).map_err(|long| invalid(long.to_string()))? {
                 if !matches!(event.name.as_str(), "progress" | "end") {
                     continue;
@@ -327,20 +328,20 @@ impl<'a> Follower<'a> {
 
     /// Fetches the current state of the job.
     pub(super) async fn fetch_job(&self) -> Result<Parsed<JobAnswer>, CliError> {
-        let mut backoff = Backoff::new(self.timeouts.follow);
+        let mut retries = Retries::new(self.timeouts.follow);
         let id = self.job.to_string();
         loop {
             match timeout(self.timeouts.silence, self.client.job(&id)).await {
                 Ok(Ok(answer)) => return Ok(answer),
-                Ok(Err(error)) => self.retry_or_fail(error.into(), &mut backoff).await?,
-                Err(_) => self.retry_or_fail(self.timeout_error().into(), &mut backoff).await?,
+                Ok(Err(error)) => self.retry_or_fail(error.into(), &mut retries).await?,
+                Err(_) => self.retry_or_fail(self.timeout_error().into(), &mut retries).await?,
             }
         }
     }
 
     /// Returns the job once it has finished. All results may arrive before the cluster marks the job as finished.
     pub(super) async fn ended(&self) -> Result<Parsed<JobAnswer>, CliError> {
-        let mut waiting = Backoff::new(self.timeouts.follow);
+        let mut waiting = Retries::new(self.timeouts.follow);
         loop {
             let answer = self.fetch_job().await?;
             if answer.value.job.is_ended || !waiting.pause().await {
@@ -351,11 +352,11 @@ impl<'a> Follower<'a> {
 
     /// Downloads the archive of a task's kept files, up to `most` bytes.
     pub(super) async fn files(&self, task: u32, most: usize) -> Result<Vec<u8>, CliError> {
-        let mut backoff = Backoff::new(self.timeouts.follow);
+        let mut retries = Retries::new(self.timeouts.follow);
         loop {
             match self.read_files(task, most).await {
                 Ok(bytes) => return Ok(bytes),
-                Err(error) => self.retry_or_fail(error, &mut backoff).await?,
+                Err(error) => self.retry_or_fail(error, &mut retries).await?,
             }
         }
     }
@@ -383,10 +384,10 @@ impl<'a> Follower<'a> {
     }
 
     /// Waits before a retry if the error is transient, and returns the error otherwise.
-    async fn retry_or_fail(&self, error: CliError, backoff: &mut Backoff) -> Result<(), CliError> {
+    async fn retry_or_fail(&self, error: CliError, retries: &mut Retries) -> Result<(), CliError> {
         match error {
             CliError::Client(error) if is_transient(&error) => {
-                if backoff.pause().await {
+                if retries.pause().await {
                     return Ok(());
                 }
                 Err(JobError::Unreachable { job: self.job, timeout: self.timeouts.follow, source: error }.into())

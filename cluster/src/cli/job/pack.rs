@@ -2,27 +2,19 @@
 //! the same key sends an identical request.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, Metadata};
-use std::io::{self, Read};
-use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
+use agent::archive::{Found, Preserve, Walk};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use tar::{EntryType, Header};
 
 use super::error::JobError;
 use super::limits::FILES_MAX;
 use super::spec::SentFile;
 use crate::cli::error::CliError;
 use crate::cli::output::printable;
-
-/// The kind of an entry in the archive, and where its content comes from.
-enum Entry {
-    Directory,
-    File(PathBuf, Metadata),
-    Link(PathBuf),
-}
 
 /// Returns the archive in base64, or `None` if there are no files.
 pub(super) fn pack(files: &[SentFile]) -> Result<Option<String>, CliError> {
@@ -38,36 +30,20 @@ fn archive(files: &[SentFile]) -> Result<Vec<u8>, CliError> {
     for file in files {
         // Follow a symlink that the user named directly. Symlinks inside a directory are archived as links.
         let metadata = fs::metadata(&file.source).map_err(|source| input(&file.source, source))?;
-        collect(&file.source, metadata, place(file)?, &mut entries)?;
+        collect(Found { path: file.source.clone(), name: place(file)?, metadata }, &mut entries)?;
     }
-    let sizes = entries.values().map(|entry| if let Entry::File(_, metadata) = entry { metadata.len() } else { 0 });
-    bounded(sizes.fold(0, u64::saturating_add))?;
+
+    let sizes = entries.values().filter(|found| found.metadata.is_file()).map(|found| found.metadata.len());
+    let bytes = sizes.fold(0, u64::saturating_add);
+    if bytes > FILES_MAX {
+        return Err(JobError::FilesTooLarge { bytes }.into());
+    }
+
     let mut builder = tar::Builder::new(Vec::new());
-    let mut packed = 0;
-    for (place, entry) in entries {
-        let failed = |source| input(&place, source);
-        match entry {
-            // The guest's root directory already exists, so it needs no entry.
-            Entry::Directory if place.as_os_str().is_empty() => {}
-            Entry::Directory => {
-                builder.append_data(&mut header(EntryType::Directory, 0o755), &place, io::empty()).map_err(failed)?;
-            }
-            Entry::Link(to) => {
-                builder.append_link(&mut header(EntryType::Symlink, 0o777), &place, to).map_err(failed)?;
-            }
-            Entry::File(path, metadata) => {
-                let mut bytes = Vec::new();
-                // The file may have grown since its size was checked.
-                let opened = File::open(&path).and_then(|file| file.take(FILES_MAX + 1).read_to_end(&mut bytes));
-                opened.map_err(|source| input(&path, source))?;
-                packed += bytes.len() as u64;
-                bounded(packed)?;
-                let mode = if metadata.permissions().mode() & 0o111 == 0 { 0o644 } else { 0o755 };
-                let mut header = header(EntryType::Regular, mode);
-                header.set_size(bytes.len() as u64);
-                builder.append_data(&mut header, &place, &bytes[..]).map_err(failed)?;
-            }
-        }
+    // The guest's root directory already exists, so it needs no entry.
+    for found in entries.values().filter(|found| !(found.metadata.is_dir() && found.name.as_os_str().is_empty())) {
+        let appended = found.open().and_then(|opened| opened.append(&mut builder, Preserve::Content));
+        appended.map_err(|source| input(&found.path, source))?;
     }
     builder.into_inner().map_err(|source| input(Path::new("the archive"), source))
 }
@@ -84,50 +60,29 @@ fn place(file: &SentFile) -> Result<PathBuf, CliError> {
     Ok(place)
 }
 
-fn collect(path: &Path, metadata: Metadata, place: PathBuf, entries: &mut BTreeMap<PathBuf, Entry>) -> Result<(), CliError> {
-    let failed = |source| input(path, source);
-    let kind = metadata.file_type();
-    let entry = if kind.is_symlink() {
-        Entry::Link(fs::read_link(path).map_err(failed)?)
-    } else if kind.is_dir() {
-        for within in fs::read_dir(path).map_err(failed)? {
-            let within = within.map_err(failed)?;
-            let metadata = fs::symlink_metadata(within.path()).map_err(failed)?;
-            if metadata.file_type().is_socket() {
-                stderr_line!("skipped {}: it is a socket", printable(&within.path().display().to_string()));
-                continue;
-            }
-            collect(&within.path(), metadata, place.join(within.file_name()), entries)?;
+fn collect(top: Found, entries: &mut BTreeMap<PathBuf, Found>) -> Result<(), CliError> {
+    let named = top.path.clone();
+    let mut walk = Walk::new(top);
+
+    while let Some(found) = walk.next() {
+        if found.metadata.file_type().is_socket() && found.path != named {
+            stderr_line!("skipped {}: it is a socket", printable(&found.path.display().to_string()));
+            continue;
         }
-        Entry::Directory
-    } else if kind.is_file() {
-        Entry::File(path.to_owned(), metadata)
-    } else {
-        return Err(JobError::NoFile { path: path.to_owned() }.into());
-    };
-    let is_directory = matches!(entry, Entry::Directory);
-    match entries.insert(place.clone(), entry) {
-        None => Ok(()),
+        if found.is_special() {
+            return Err(JobError::NoFile { path: found.path }.into());
+        }
+        walk.enter(&found).map_err(|source| input(&found.path, source))?;
+
         // Two uploads may contain the same target directory; their contents are merged.
-        Some(Entry::Directory) if is_directory => Ok(()),
-        Some(_) => Err(JobError::SameTarget { path: format!("/{}", place.display()) }.into()),
+        let is_directory = found.metadata.is_dir();
+        if let Some(other) = entries.insert(found.name.clone(), found)
+            && !(is_directory && other.metadata.is_dir())
+        {
+            return Err(JobError::SameTarget { path: format!("/{}", other.name.display()) }.into());
+        }
     }
-}
-
-fn bounded(bytes: u64) -> Result<(), JobError> {
-    if bytes > FILES_MAX { Err(JobError::FilesTooLarge { bytes }) } else { Ok(()) }
-}
-
-/// Returns a reproducible header, with no owner and no modification time.
-fn header(kind: EntryType, mode: u32) -> Header {
-    let mut header = Header::new_gnu();
-    header.set_entry_type(kind);
-    header.set_mode(mode);
-    header.set_uid(0);
-    header.set_gid(0);
-    header.set_mtime(0);
-    header.set_size(0);
-    header
+    Ok(())
 }
 
 fn input(file: &Path, source: io::Error) -> CliError {
@@ -136,7 +91,9 @@ fn input(file: &Path, source: io::Error) -> CliError {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::symlink;
+    use std::fs::File;
+    use std::io::Read;
+    use std::os::unix::fs::{PermissionsExt, symlink};
     use std::time::{Duration, SystemTime};
 
     use super::*;

@@ -23,6 +23,7 @@ use api::wire::{Inputs, JobRequest, JobSpread, TaskResult, Work};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde_json::json;
 use tokio::sync::Semaphore;
+use types::Backoff;
 use types::{Digest, ExitCode as Code, Tenant};
 
 use super::attach::{Incomplete, Outputs, Sink};
@@ -245,18 +246,18 @@ impl Run<'_> {
             return outcome;
         }
         let refused = Rc::clone(&shared.refused);
-        let (_turn, mut delay) = (refused.lock().await, ROOM_DELAY_MIN);
+        let _turn = refused.lock().await;
+        let mut backoff = Backoff::new(ROOM_DELAY_MIN, ROOM_DELAY_MAX);
         loop {
             let is_alone = || Rc::strong_count(&shared.started) == Rc::strong_count(&refused);
             // The last machines of another group may outlive it for a moment.
             let was_alone = is_alone();
-            tokio::time::sleep(delay).await;
+            tokio::time::sleep(backoff.next_delay()).await;
             let is_last_attempt = was_alone && is_alone();
             let outcome = prepare(self.client, request, self.sizes, Verbosity::Quiet).await;
             if is_last_attempt || !lacks_room(&outcome) {
                 return outcome;
             }
-            delay = (delay * 2).min(ROOM_DELAY_MAX);
         }
     }
 

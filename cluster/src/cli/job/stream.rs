@@ -81,7 +81,7 @@ impl Events {
             }
             let colon = line.iter().position(|byte| *byte == b':').unwrap_or(line.len());
             let value = line.get(colon + 1..).unwrap_or_default();
-            let value = value.strip_prefix(b" ").unwrap_or(value);
+            let value = value.trim_prefix(b" ");
             match &line[..colon] {
                 b"event" => self.name = String::from_utf8_lossy(value).into_owned(),
                 b"data" if self.data.len() + value.len() > EVENT_MAX => return Err(TooLong { most: EVENT_MAX }),

@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 /// Maximum size of an output or file in a response, in bytes. It has to fit into an AI agent's context.
 pub(super) const TEXT_BYTES_MAX: usize = 64 << 10;
 
-/// State shared between a running tool and the loop that reads requests.
+/// State shared between a running tool and the handler of its request.
 #[derive(Default)]
 pub(super) struct Call {
     /// Cancelled when the client no longer wants the response. The tool then stops what it has started, and returns.

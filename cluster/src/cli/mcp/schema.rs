@@ -246,14 +246,15 @@ pub(super) enum Tool {
 }
 
 /// Returns the name, description and input schema of each tool.
-pub(super) fn described() -> Vec<Value> {
+pub(super) fn described() -> Vec<rmcp::model::Tool> {
     let Value::Array(schemas) = json!(Tool::schema())["oneOf"].take() else { unreachable!("the schema of an enum has oneOf") };
     let described = |mut schema: Value| {
         let name = schema["properties"].as_object_mut()?.remove("tool")?["enum"][0].take();
         schema["required"].as_array_mut()?.retain(|field| field != "tool");
         let description = schema.as_object_mut()?.remove("description")?;
         let annotations = annotations(name.as_str()?);
-        Some(json!({ "name": name, "description": description, "inputSchema": schema, "annotations": annotations }))
+        let tool = json!({ "name": name, "description": description, "inputSchema": schema, "annotations": annotations });
+        serde_json::from_value(tool).ok()
     };
     schemas.into_iter().map(|schema| described(schema).expect("every tool has a tag and a description")).collect()
 }

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use agent::client::files::{file_request, in_working_directory, is_relative, keeping_owner, variables};
+use agent::client::files::{file_request, in_working_directory, is_relative, variables};
+use agent::client::old_agents::keeping_owner;
 use agent::protocol::{FromAgent, ToAgent};
 use agent::sandbox::{DEFAULT_USER, FileOperation, VARIABLES};
 use api::client::Parsed;
@@ -13,7 +14,7 @@ use api::wire::{
     RemoveImageQuery, ResumeGroupRequest, ResumeRequest, RollbackRequest, SetNetworksRequest, Terms,
 };
 use futures_util::StreamExt;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use types::MachineId;
 
 use super::call::{Call, TEXT_BYTES_MAX, text};
@@ -42,9 +43,8 @@ pub(super) struct Tools<'a> {
 
 impl Tools<'_> {
     /// Calls a tool. A cancelled call leaves nothing running, and its result is meaningless.
-    pub(super) async fn call(&self, call: &Call, name: &Value, arguments: &Value) -> Result<Value, CliError> {
-        let mut fields = arguments.as_object().cloned().unwrap_or_default();
-        fields.insert("tool".to_owned(), name.clone());
+    pub(super) async fn call(&self, call: &Call, name: &str, mut fields: Map<String, Value>) -> Result<Value, CliError> {
+        fields.insert("tool".to_owned(), name.into());
         let context = self.context;
         let lifetime = self.arguments.lifetime;
         let time = |seconds: Option<u32>, default: Duration| {

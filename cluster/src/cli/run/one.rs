@@ -240,7 +240,7 @@ async fn fork(
     Ok(answer)
 }
 
-async fn renew(id: MachineId, context: &Context) -> std::convert::Infallible {
+async fn renew(id: MachineId, context: &Context) -> ! {
     let request = LifetimeRequest { lifetime_ms: Some(milliseconds(LEASE)) };
     loop {
         tokio::time::sleep(RENEW_INTERVAL).await;

@@ -319,6 +319,18 @@ mod tests {
     }
 
     #[test]
+    fn stored_flag_label_is_read_as_node_label() {
+        let path = tempfile::tempdir().unwrap();
+        let directory = Directory::make(path.path()).unwrap();
+        let flags = r#"["--label","a=b","--label=c=d","--node-label","e=f"]"#;
+        let stored = format!(r#"{{"format":3,"is_isolated":false,"flags":{flags},"namespaces":null,"nodes":[]}}"#);
+        fs::write(path.path().join(STATE), stored).unwrap();
+
+        let state = directory.read().unwrap().unwrap();
+        assert_eq!(state.flags, ["--node-label", "a=b", "--node-label=c=d", "--node-label", "e=f"]);
+    }
+
+    #[test]
     fn state_of_version_1_is_read() {
         let path = tempfile::tempdir().unwrap();
         let directory = Directory::make(path.path()).unwrap();

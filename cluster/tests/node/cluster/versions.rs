@@ -1,6 +1,7 @@
 //! Handling of nodes with an incompatible protocol version.
 
 use std::fs;
+use std::process::Command;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -61,6 +62,13 @@ fn join_request_of_another_version_is_rejected_with_the_reason() {
 
     // The refused requests have not used up the join token.
     assert_eq!(cluster.offline(1, &["cluster", "join", &token]).code, Some(0));
+}
+
+#[test]
+fn program_prints_its_log_format() {
+    let printed = Command::new(env!("CARGO_BIN_EXE_farfork")).args(["node", "--print-log-format"]).output().unwrap();
+    assert!(printed.status.success(), "{printed:?}");
+    assert_eq!(printed.stdout, format!("{NEWEST}\n").as_bytes());
 }
 
 #[test]

@@ -83,7 +83,7 @@ fn steps(block: &[&str], first: usize, indent: usize) -> Vec<Step> {
         let Some(step) = steps.last_mut() else { panic!("a console block begins with {line:?}, which is not a command") };
         if step.expected.is_empty() && is_incomplete(&step.command) {
             step.command.push('\n');
-            step.command.push_str(line.strip_prefix(CONTINUED).unwrap_or(line));
+            step.command.push_str(line.trim_prefix(CONTINUED));
             step.lines = number + 1..number + 1;
         } else {
             step.expected.push((*line).to_owned());

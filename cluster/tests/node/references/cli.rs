@@ -113,7 +113,7 @@ fn examples(after: &str) -> String {
     for paragraph in after.split("\n\n") {
         let (head, rest) = paragraph.split_once('\n').unwrap_or((paragraph, ""));
         if head.starts_with("Example") {
-            let lines: Vec<&str> = rest.lines().map(|line| line.strip_prefix("  ").unwrap_or(line)).collect();
+            let lines: Vec<&str> = rest.lines().map(|line| line.trim_prefix("  ")).collect();
             text.push_str(&format!("```sh\n{}\n```\n\n", lines.join("\n")));
         } else if !paragraph.is_empty() {
             text.push_str(&format!("{}\n\n", plain(&paragraph.replace('\n', " "))));

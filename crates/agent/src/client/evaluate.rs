@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::protocol::{FromAgent, MAIN_MESSAGE_MAX, REVISION_STREAMING, ToAgent};
+use crate::protocol::{FromAgent, MAIN_MESSAGE_MAX, ToAgent};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -83,21 +83,14 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
     /// # Errors
     /// [`GuestError`] if the request is too large or the connection closes.
     pub async fn start_evaluation(&mut self, code: &str, variables: &[(&str, &str)]) -> Result<bool, GuestError> {
-        let stream = self.revision().await? >= REVISION_STREAMING;
-        if stream {
-            self.send_request(&Request { op: "eval", code, variables: variables.iter().copied().collect(), stream }).await?;
+        if self.capabilities().await?.streaming {
+            self.send_request(&Request { op: "eval", code, variables: variables.iter().copied().collect(), stream: true })
+                .await?;
             return Ok(true);
         }
-        let plain = |code| Request { op: "eval", code, variables: BTreeMap::new(), stream };
-        // The Python main process of older templates does not support `variables`, so send assignments as code. The values are
-        // hex-encoded to prevent code injection.
-        let used = variables.iter().filter(|(name, _)| code.contains(name));
-        let assignments: Vec<String> = used
-            .map(|(name, json)| {
-                let hex: String = hex::encode(json);
-                format!("globals().setdefault('{name}', __import__('json').loads(b''.fromhex('{hex}'))) and None")
-            })
-            .collect();
+
+        let plain = |code| Request { op: "eval", code, variables: BTreeMap::new(), stream: false };
+        let assignments = super::old_agents::assignments(code, variables);
         for assignment in &assignments {
             self.send_request(&plain(assignment)).await?;
             // Ignore the result: if the assignment failed, the user's code fails when it reads the variable.

@@ -3,12 +3,8 @@
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{Guest, GuestError};
-use crate::protocol::{Exec, Exit, Failed, FromAgent, PIECE, REVISION_SPAWN, ToAgent};
-use crate::sandbox::{Entry, FileOperation, FileOrder, REVISION_STAGED_WRITES, Spawn, VARIABLES};
-
-/// The bits of a Linux file mode that give the type, and their value for a symbolic link.
-const TYPE_MASK: u32 = 0o170_000;
-const SYMLINK: u32 = 0o120_000;
+use crate::protocol::{Exec, Exit, Failed, FromAgent, PIECE, ToAgent};
+use crate::sandbox::{FileOperation, FileOrder, Spawn, VARIABLES};
 
 /// Linux errno for "no such file".
 const ENOENT: i32 = 2;
@@ -60,33 +56,6 @@ pub fn file_request(user: &str, path: &str, operation: FileOperation) -> ToAgent
     ToAgent::File(FileOrder { user: Some(user.to_owned()), path: path.to_owned(), operation })
 }
 
-/// Adapts a request to write a file to an older agent, which gives even an existing file to the request's user: the request
-/// then names the file's owner. Returns any other request unchanged.
-///
-/// # Errors
-/// [`GuestError`] if the connection fails.
-pub async fn keeping_owner<S: AsyncRead + AsyncWrite>(agent: &mut Guest<S>, request: ToAgent) -> Result<ToAgent, GuestError> {
-    let mut order = match request {
-        ToAgent::File(order) if matches!(order.operation, FileOperation::Write { .. }) => order,
-        other => return Ok(other),
-    };
-    if (REVISION_SPAWN..REVISION_STAGED_WRITES).contains(&agent.revision().await?)
-        && let Some(entry) = describe(agent, order.user.clone(), order.path.clone()).await?
-    {
-        let path = entry.path.clone();
-        // The entry of a symbolic link has the owner of the link.
-        let file = match entry.target.clone() {
-            Some(target) => describe(agent, None, target).await?,
-            None => Some(entry),
-        };
-        if let Some(file) = file.filter(|file| file.mode & TYPE_MASK != SYMLINK) {
-            order.user = Some(format!("{}:{}", file.owner, file.group));
-            order.path = path;
-        }
-    }
-    Ok(ToAgent::File(order))
-}
-
 /// Returns whether a path in a guest starts neither at the root nor, with `~`, in the user's home.
 #[must_use]
 pub fn is_relative(path: &str) -> bool {
@@ -119,20 +88,5 @@ pub async fn in_working_directory<S: AsyncRead + AsyncWrite>(
             let message = format!("`pwd` did not print the working directory ({})", describe_exit(exit));
             Err(GuestError::Failed(Failed { message, errno: 0 }))
         }
-    }
-}
-
-/// Returns a file's metadata, or `None` if the guest cannot describe it.
-async fn describe<S: AsyncRead + AsyncWrite>(
-    agent: &mut Guest<S>,
-    user: Option<String>,
-    path: String,
-) -> Result<Option<Entry>, GuestError> {
-    agent.sender.send(&ToAgent::File(FileOrder { user, path, operation: FileOperation::Describe })).await?;
-    match agent.receiver.receive().await {
-        Ok(FromAgent::File(entry)) => Ok(Some(entry)),
-        Ok(_) => Err(GuestError::Unexpected),
-        Err(GuestError::Failed(_)) => Ok(None),
-        Err(error) => Err(error),
     }
 }

@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags};
+use rustix::fs::{CWD, FileType, Mode, XattrFlags};
 
 /// Linux's limit for the value of an extended attribute, and for the list of a file's attribute names.
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
@@ -37,8 +37,8 @@ pub(super) fn copy_attributes(from: &Path, to: &Path) -> io::Result<()> {
             Err(error) => return Err(error.into()),
         }
     }
-    let time = Timespec { tv_sec: metadata.mtime(), tv_nsec: metadata.mtime_nsec() };
-    Ok(rustix::fs::utimensat(CWD, to, &Timestamps { last_access: time, last_modification: time }, AtFlags::SYMLINK_NOFOLLOW)?)
+    let time = metadata.modified()?;
+    fs::set_times_nofollow(to, fs::FileTimes::new().set_accessed(time).set_modified(time))
 }
 
 /// Copies anything but a directory, without its attributes. `metadata` is that of `from`.

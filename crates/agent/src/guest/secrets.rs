@@ -95,7 +95,7 @@ fn is_secret(name: &str, value: &str) -> bool {
     let name = name.to_ascii_uppercase();
     let words: Vec<&str> = name.split(|c: char| !c.is_ascii_alphabetic()).filter(|word| !word.is_empty()).collect();
     let marks_secret = |at: &usize| {
-        let word = words[*at].strip_suffix('S').unwrap_or(words[*at]);
+        let word = words[*at].trim_suffix('S');
         word != "TIKTOKEN" && SECRET_ENDINGS.iter().any(|ending| word.ends_with(ending))
             || word == "KEY" && at.checked_sub(1).is_some_and(|before| KEY_KINDS.contains(&words[before]))
     };

@@ -6,8 +6,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
-#[cfg(doc)]
-use super::REVISION_LONG;
 use super::{FRAME_MAX, LONG_MAX, PIECE, ToAgent};
 
 /// An error reading or writing a frame.
@@ -46,7 +44,7 @@ pub fn encode<M: Serialize>(message: &M) -> Result<Vec<u8>, FrameError> {
     Ok(frame)
 }
 
-/// Encodes a message as one frame if it fits, or else as several. Only agents of [`REVISION_LONG`] or later accept several.
+/// Encodes a message as one frame if it fits, or else as several. Only an agent with `long_messages` accepts several.
 ///
 /// # Errors
 /// If the message is longer than [`LONG_MAX`].

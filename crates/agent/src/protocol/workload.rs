@@ -10,8 +10,6 @@ use crate::protocol::{Exec, Exit};
 use crate::sandbox::Spawn;
 pub use health::{CHECK_OUTPUT_BYTES_MAX, CheckResult, Health, HealthCheck};
 
-/// First revision with a workload.
-pub const REVISION_WORKLOAD: u16 = 10;
 /// The tag by which [`Tell`](crate::protocol::ToAgent::Tell) reaches the workload. Signals go only to its first process.
 pub const TAG: &str = "container";
 

@@ -35,8 +35,7 @@ impl Client {
         let response = match context {
             Some(file) => self.start_large(request, stream::iter([Ok(head)]).chain(stream::iter(chunks(file)))).await?,
             None => {
-                let (mut sender, connection) = self.connect().await?;
-                tokio::spawn(connection);
+                let mut sender = self.connect().await?;
                 sender.send_request(request.body(Full::new(head)).map_err(|_| ClientError::Request)?).await?
             }
         };

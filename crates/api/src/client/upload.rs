@@ -50,8 +50,7 @@ impl Client {
                 wanted.notify_one();
             }
         });
-        let (mut sender, connection) = self.connect().await?;
-        tokio::spawn(connection);
+        let mut sender = self.connect().await?;
         Ok(sender.send_request(request).await?)
     }
 }

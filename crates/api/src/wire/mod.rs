@@ -332,6 +332,9 @@ pub struct ErrorBody {
     /// Reason code, such as `OOM`, if the request failed because a machine has exited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
+    /// Linux error number, if the request failed because an operation in the guest did. 126 means an unknown user or group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub errno: Option<i32>,
 }
 
 impl ErrorBody {
@@ -344,7 +347,7 @@ impl ErrorBody {
     /// Converts the error into the failure of item `id` in a batch request.
     #[must_use]
     pub fn of(self, id: String) -> Failure {
-        let Self { code, message, remedy, reason } = self;
+        let Self { code, message, remedy, reason, .. } = self;
         Failure { id, code, message, remedy, reason }
     }
 }

@@ -94,7 +94,7 @@ async fn probe(engine: &Engine, container: &Container, check: &HealthCheck) -> R
             FromAgent::Stdout(bytes) | FromAgent::Stderr(bytes) => {
                 output.extend(bytes.into_iter().take(CHECK_OUTPUT_BYTES_MAX - output.len()));
             }
-            FromAgent::Exited(exit) => return Ok((guest::exit_code(exit), String::from_utf8_lossy(&output).into_owned())),
+            FromAgent::Exited(exit) => return Ok((guest::exit_code(exit), String::from_utf8_lossy_owned(output))),
             FromAgent::Overdue => return Ok(check.timed_out()),
             _ => return Err(guest::unexpected()),
         }

@@ -12,6 +12,7 @@ use agent::protocol::{FromAgent, ToAgent};
 use api::ErrorCode;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
+use types::Backoff;
 
 use super::{binds, earlier_agent, joins, machine, mounts, removal, state};
 use crate::container_record::{Container, Status, find};
@@ -224,16 +225,20 @@ struct Follower {
 
 impl Follower {
     async fn run(&self, mut connection: Option<(Stored<Container>, Guest)>) {
-        let mut delay = RETRY_DELAY_MIN;
+        let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         while !self.is_replaced() {
             let began = Instant::now();
             match self.connect_and_watch(connection.take()).await {
                 Ok(LinkState::Connecting) => self.set_state(LinkState::Connecting),
                 Ok(state) => return self.set_state(state),
                 Err(_) => {
+                    if began.elapsed() > RETRY_DELAY_MAX {
+                        backoff.reset();
+                    }
+                    let delay = backoff.next_delay();
+
                     // A move or a rollback ends the connection, and requests wait for the next one. They do not wait for a node
                     // that stays unreachable.
-                    delay = if began.elapsed() > RETRY_DELAY_MAX { RETRY_DELAY_MIN } else { (delay * 2).min(RETRY_DELAY_MAX) };
                     self.set_state(if delay < RETRY_DELAY_MAX { LinkState::Connecting } else { LinkState::Following });
                     tokio::time::sleep(delay).await;
                 }

@@ -262,7 +262,7 @@ fn check_keys(host: &Map<String, Value>, honoured: &str) -> Result<Vec<String>> 
 
 /// Parses `PORT` or `PORT/tcp`.
 pub(crate) fn tcp_port(text: &str) -> Option<u16> {
-    text.strip_suffix("/tcp").unwrap_or(text).parse().ok().filter(|port| *port > 0)
+    text.trim_suffix("/tcp").parse().ok().filter(|port| *port > 0)
 }
 
 /// Returns Linux's number of a signal.
@@ -270,7 +270,7 @@ pub(crate) fn signal(text: &str) -> Result<i32> {
     const NAMES: &str = "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT STOP TSTP TTIN TTOU \
         URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS";
     let upper = text.to_ascii_uppercase();
-    let name = upper.strip_prefix("SIG").unwrap_or(&upper);
+    let name = upper.trim_prefix("SIG");
 
     let real_time = |base: i32, sign: char, offset: &str| {
         let offset = if offset.is_empty() { 0 } else { offset.parse::<i8>().ok().filter(|_| offset.starts_with(sign))? };

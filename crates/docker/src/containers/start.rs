@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use agent::protocol::workload::{self, Launch, REVISION_WORKLOAD, Report, Restart, Start, WorkloadRequest};
-use agent::protocol::{Exec, FromAgent, REVISION_CONTAINERS};
+use agent::protocol::workload::{self, Launch, Report, Restart, Start, WorkloadRequest};
+use agent::protocol::{Exec, FromAgent};
 use hyper::StatusCode;
 
 use super::{binds, create, follower, health, joins, machine, mounts, ports, removal, short_run, state};
@@ -90,8 +90,8 @@ async fn run(engine: &Arc<Engine>, mut stored: Stored<Container>, local: &Local)
         }
         connected => connected?,
     };
-    let revision = guest::in_time(guest.revision()).await?;
-    if revision < REVISION_WORKLOAD {
+    let has = guest::in_time(guest.capabilities()).await?;
+    if !has.workload {
         return Err(Error::failed(
             "the image was booted with the guest files of an earlier farfork; update them, and pull it again",
         ));
@@ -113,10 +113,10 @@ async fn run(engine: &Arc<Engine>, mut stored: Stored<Container>, local: &Local)
     let number = request.start.run;
     let status = loop {
         // The agent starts a run only once.
-        let launched = if revision < REVISION_CONTAINERS {
-            start_in_earlier_agent(&mut guest, request.clone()).await
-        } else {
+        let launched = if has.containers {
             launch(&mut guest, request.clone()).await
+        } else {
+            start_in_earlier_agent(&mut guest, request.clone()).await
         };
         match launched {
             Ok(status) => break status,

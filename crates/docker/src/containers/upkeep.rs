@@ -1,7 +1,6 @@
 //! Looks after all containers: follows those of other sockets, and removes or pauses those that have stopped. Several sockets may
 //! do that at once, since every step can be repeated.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -28,7 +27,7 @@ const CLOSE_CONCURRENCY: usize = 8;
 /// The labels with which the libraries of Testcontainers mark what their reaper removes. Containers for reuse have neither.
 const SESSION_LABELS: [&str; 2] = ["org.testcontainers.session-id", "org.testcontainers.sessionId"];
 
-pub(crate) async fn reconcile_forever(engine: &Arc<Engine>) -> Infallible {
+pub(crate) async fn reconcile_forever(engine: &Arc<Engine>) -> ! {
     loop {
         // The next round repeats one that fails, and requests report the failure meanwhile.
         let _ = reconcile(engine).await;

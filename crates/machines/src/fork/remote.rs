@@ -12,7 +12,7 @@ use api::Caller;
 use api::wire::{ErrorBody, ForkAnswer, ForkRequest};
 use control::place::FETCHES_FIRST;
 use membership::capacity::ROOM_TIMEOUT;
-use membership::forward::{read_whole, send_on};
+use membership::forward::read_whole;
 use membership::peers::{self, CallError};
 use membership::{ClusterError, Membership, OperationError};
 use node::peers::PeerError;
@@ -103,7 +103,8 @@ impl Forks {
             };
             let timeout = timeout_of(request);
             let call = peers::fork(&labels::encode(request), timeout);
-            let response = tokio::time::timeout(timeout, async { read_whole(send_on(stream, call.request()).await?).await });
+            let response =
+                tokio::time::timeout(timeout, async { read_whole(api::http1::send(stream, call.request()).await?).await });
             let response = response.await.map_err(|_| no_answer(format!("timed out after {timeout:?}")))?;
             let (status, bytes) = response.map_err(disconnected)?;
             let mut answer = match call.parse(status, bytes).map_err(no_answer)? {

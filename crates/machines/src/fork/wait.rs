@@ -8,6 +8,7 @@ use membership::operation_error::is_out_of_capacity;
 use membership::{ClusterError, OperationError, REQUEST_TIMEOUT, peers};
 use node::view::us;
 use tokio::time::Instant;
+use types::Backoff;
 use types::Tenant;
 
 use super::Forks;
@@ -38,7 +39,8 @@ impl Forks {
         }
         // The children of a branch all come from one instant.
         let is_repeatable = !matches!(request.from, ForkSource::Machine(_) | ForkSource::Guest(_));
-        let (mut whole, mut delay) = (None::<ForkAnswer>, FIRST_DELAY);
+        let mut whole = None::<ForkAnswer>;
+        let mut backoff = Backoff::new(FIRST_DELAY, DELAY_MAX);
         loop {
             let attempted = Instant::now();
             let attempt = async {
@@ -79,11 +81,11 @@ impl Forks {
             if !lacks_room || left.is_zero() {
                 return outcome;
             }
-            tokio::time::sleep(delay.min(left)).await;
+            tokio::time::sleep(backoff.next_delay().min(left)).await;
             if gone() {
                 return outcome;
             }
-            (whole, delay) = (outcome.ok(), (delay * 2).min(DELAY_MAX));
+            whole = outcome.ok();
         }
     }
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use agent::client::GuestError;
-use agent::compare::{CompareRequest, REVISION_COMPARE_VOLUMES, SCRATCH_DIRECTORIES};
-use agent::protocol::{FromAgent, REVISION_COMPARE, ToAgent};
+use agent::compare::{CompareRequest, SCRATCH_DIRECTORIES};
+use agent::protocol::{FromAgent, ToAgent};
 use agent::sandbox::{FileOperation, FileOrder};
 use types::volume::{MOUNTS_MAX, Mount};
 
@@ -41,12 +41,11 @@ pub(crate) enum Lookup {
 
 impl Survey {
     pub(crate) async fn of(agent: &mut Agent) -> Result<Self, GuestError> {
-        let revision = agent.revision().await?;
-        if revision < REVISION_COMPARE {
+        let has = agent.capabilities().await?;
+        if !has.compare {
             return Err(GuestError::Older("cannot compare files"));
         }
-        let mut survey =
-            Self { knows_volumes: revision >= REVISION_COMPARE_VOLUMES, volumes: Vec::new(), mounts: BTreeMap::new() };
+        let mut survey = Self { knows_volumes: has.compare_volumes, volumes: Vec::new(), mounts: BTreeMap::new() };
         if survey.knows_volumes {
             let FromAgent::Data(list) = round_trip(agent, &ToAgent::Compare(CompareRequest::Volumes)).await? else {
                 return Err(GuestError::Unexpected);

@@ -23,40 +23,33 @@
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
+use netlink_packet_netfilter::nftables::{InetHookNumber, MetaKey, Operator, TableFlags};
 
-use super::netlink::{Batch, DESTINATION, NFT_CMP_EQ, NFT_CMP_NEQ, SOURCE, Verdict, address_in, test};
+use super::netlink::{Batch, DESTINATION, SOURCE, Verdict, address_in, meta, original_direction};
 
 /// Hook priority of the guard's filter chains. They run before `mangle` chains, in which the host's own rules may overwrite the
 /// stamp in a packet's priority field.
 pub(super) const PRIORITY: i32 = -290;
 
-// Constants from linux/netfilter.h and linux/netfilter/nf_tables.h.
-const NF_INET_LOCAL_IN: u32 = 1;
-const NF_INET_FORWARD: u32 = 2;
-const NF_INET_POST_ROUTING: u32 = 4;
+/// Hook priority of source NAT, from linux/netfilter_ipv4.h.
 const NF_IP_PRI_NAT_SRC: i32 = 100;
-const NFT_TABLE_F_OWNER: u32 = 2;
-const NFT_META_PRIORITY: u32 = 2;
-const NFT_META_IIFNAME: u32 = 6;
-const NFT_META_OIFNAME: u32 = 7;
-const NFT_CT_DIRECTION: u32 = 1;
 
 /// Returns the batch that creates the guard table, which drops packets of `guests` that are not marked with `stamp`.
 pub(super) fn creation(table: &str, guests: Ipv4Net, stamp: u32) -> Batch {
-    let from_tap = || test("meta", NFT_META_IIFNAME, NFT_CMP_EQ, b"ff");
-    let to_tap = || test("meta", NFT_META_OIFNAME, NFT_CMP_EQ, b"ff");
-    let unstamped = || test("meta", NFT_META_PRIORITY, NFT_CMP_NEQ, &stamp.to_ne_bytes());
-    let drop_packet = || Verdict::Drop.expression();
+    let from_tap = || meta(MetaKey::Iifname, Operator::Equal, b"ff");
+    let to_tap = || meta(MetaKey::Oifname, Operator::Equal, b"ff");
+    let unstamped = || meta(MetaKey::Priority, Operator::NotEqual, &stamp.to_ne_bytes());
+    let drop_packet = || Verdict::Drop.expressions();
     let unspecified = Ipv4Net::new_assert(Ipv4Addr::UNSPECIFIED, 8);
     let mut batch = Batch::new(table);
-    batch.set_table_flags(NFT_TABLE_F_OWNER);
-    batch.add_base_chain("input", "filter", NF_INET_LOCAL_IN, PRIORITY);
-    batch.add_base_chain("forward", "filter", NF_INET_FORWARD, PRIORITY);
-    batch.add_base_chain("keep_nat", "nat", NF_INET_POST_ROUTING, NF_IP_PRI_NAT_SRC);
+    batch.set_table_flags(TableFlags::Owner);
+    batch.add_base_chain("input", "filter", InetHookNumber::LocalIn, PRIORITY);
+    batch.add_base_chain("forward", "filter", InetHookNumber::Forward, PRIORITY);
+    batch.add_base_chain("keep_nat", "nat", InetHookNumber::PostRouting, NF_IP_PRI_NAT_SRC);
     batch.add_rule("input", &[from_tap(), address_in(SOURCE, guests), unstamped(), drop_packet()]);
     batch.add_rule("input", &[from_tap(), address_in(SOURCE, unspecified), drop_packet()]);
     batch.add_rule("forward", &[from_tap(), address_in(SOURCE, guests), unstamped(), drop_packet()]);
     batch.add_rule("forward", &[to_tap(), address_in(DESTINATION, guests), unstamped(), drop_packet()]);
-    batch.add_rule("keep_nat", &[test("ct", NFT_CT_DIRECTION, NFT_CMP_EQ, &[0])]);
+    batch.add_rule("keep_nat", &[original_direction()]);
     batch
 }

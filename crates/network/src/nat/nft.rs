@@ -26,5 +26,5 @@ pub(super) fn run(commands: &str) -> Result<String, NatError> {
         let lines = String::from_utf8_lossy(&output.stderr);
         return Err(NatError::Refused(lines.lines().take(2).map(str::trim).collect::<Vec<_>>().join(": ")));
     }
-    written.map(|()| String::from_utf8_lossy(&output.stdout).into_owned()).map_err(NatError::NoProgram)
+    written.map(|()| String::from_utf8_lossy_owned(output.stdout)).map_err(NatError::NoProgram)
 }

@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 
 use agent::sandbox::NAME_SERVER;
 use ipnet::Ipv4Net;
+use netlink_packet_netfilter::nftables::TableFlags;
 
 use super::guard::PRIORITY;
 use super::netlink::{Batch, Verdict};
@@ -159,7 +160,7 @@ impl Table {
 
     pub(super) fn activation(&self) -> Batch {
         let mut batch = Batch::new(&self.name());
-        batch.set_table_flags(0);
+        batch.set_table_flags(TableFlags::empty());
         batch
     }
 

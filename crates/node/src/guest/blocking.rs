@@ -5,6 +5,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
+use agent::Capabilities;
 use agent::protocol::{Exec, Exit, Failed, FrameError, FromAgent, Phase, ToAgent, VERSION, receive, send};
 use thiserror::Error;
 
@@ -87,16 +88,16 @@ impl BlockingClient {
         }
     }
 
-    /// Queries the agent's protocol revision, which determines the requests that it supports.
+    /// Asks the agent which features it has.
     ///
     /// # Errors
     /// [`AgentError`] if the connection fails or the response is invalid.
-    pub fn revision(&mut self) -> Result<u16, AgentError> {
+    pub fn capabilities(&mut self) -> Result<Capabilities, AgentError> {
         match self.exchange(&ToAgent::Hello { version: VERSION }) {
-            Ok(FromAgent::Hello { version, .. }) => Ok(version),
+            Ok(FromAgent::Hello { version, .. }) => Ok(Capabilities::of(version)),
             // An agent that is too old to support the revision query rejects it. Such an agent implements the base protocol
             // version.
-            Err(AgentError::Failed(_)) => Ok(VERSION),
+            Err(AgentError::Failed(_)) => Ok(Capabilities::of(VERSION)),
             Ok(other) => Err(unexpected(&other)),
             Err(error) => Err(error),
         }

@@ -12,10 +12,7 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use agent::compare::CompareRequest;
-use agent::protocol::{
-    Exec, FromAgent, Identity, MEMBER_CONNECTIONS, Outcome, Phase, REVISION_COMPARE, REVISION_STREAMING, STEPS_MAX, Step,
-    TEXT_MAX, ToAgent,
-};
+use agent::protocol::{Exec, FromAgent, Identity, MEMBER_CONNECTIONS, Outcome, Phase, STEPS_MAX, Step, TEXT_MAX, ToAgent};
 use network::{GuestId, Link};
 use serde::{Deserialize, Serialize};
 use types::{Guard, MachineId};
@@ -106,7 +103,7 @@ impl Identified {
         let open =
             || BlockingClient::handshake(connect().ok_or(AgentError::Gone)?, SPARE_TIMEOUT.saturating_sub(began.elapsed()));
         let mut client = open()?;
-        if client.phase() != Phase::Gated || client.revision()? < REVISION_STREAMING {
+        if client.phase() != Phase::Gated || !client.capabilities()?.streaming {
             return Ok(None);
         }
         client.send_all(&[identity_message(id.into(), link, &skipped_steps())])?;
@@ -117,7 +114,7 @@ impl Identified {
                 warm_up(open()?)?;
             }
             // By the time of this response, the agent has cleaned up after the commands.
-            client.revision()?;
+            client.capabilities()?;
         }
         Ok(Some(Self { id, client, readiness }))
     }
@@ -277,7 +274,7 @@ pub(crate) fn update(
 /// [`AgentError`] if the exchange fails, or the agent cannot compare files.
 pub fn stop(stream: UnixStream, reconnect: Reconnect<'_>, id: MachineId, since: Instant) -> Result<Readiness, AgentError> {
     let mut client = greet(stream, reconnect, TIMEOUT)?;
-    if client.revision()? < REVISION_COMPARE {
+    if !client.capabilities()?.compare {
         let message = "the guest's agent is from an older farfork version: rebuild the template (make guest)".to_owned();
         return Err(AgentError::Failed(agent::protocol::Failed { message, errno: 0 }));
     }

@@ -11,10 +11,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use agent::build::{IMAGE_FILE, START_FILE};
-use agent::protocol::{
-    Exec, Exit, FromAgent, GateRules, ImageDefaults, REVISION_BUILD, REVISION_COMMANDS, REVISION_LONG, REVISION_STREAMING,
-    ToAgent,
-};
+use agent::protocol::{Exec, Exit, FromAgent, GateRules, ImageDefaults, ToAgent};
 pub use api::wire::Stage;
 use types::profile::AVX_HINT;
 use types::{MachineId, MemorySize};
@@ -175,9 +172,8 @@ pub fn set_address(parent: &dyn Parent, link: network::Link, deadline: Duration)
 
 /// Records on the disk what the warm-up starts. A disk that is full or read-only does not fail the build.
 pub fn record_start(parent: &dyn Parent, start: &start::Start, deadline: Duration) {
-    let recorded = with_agent(parent, "recording the warm-up", deadline, |client| match client.revision()? {
-        ..REVISION_BUILD => Ok(()),
-        REVISION_BUILD.. => client.write_file(START_FILE, &start::encode(start)),
+    let recorded = with_agent(parent, "recording the warm-up", deadline, |client| {
+        if client.capabilities()?.builds { client.write_file(START_FILE, &start::encode(start)) } else { Ok(()) }
     });
     recorded.unwrap_or_else(|error| tracing::warn!(%error, "another size of this template will not start its programs"));
 }
@@ -189,16 +185,18 @@ pub fn record_start(parent: &dyn Parent, start: &start::Start, deadline: Duratio
 pub fn warm_up(parent: &dyn Parent, warm: &WarmUp, deadline: Duration) -> Result<(), EngineError> {
     let WarmUp { of_image, command, program, ready, main, .. } = warm;
     if let Some(of_image) = of_image {
-        // Older agents cannot store the container image's default user and working directory, so ignore their refusal. A later
+        // Older agents cannot store the container image's default user and working directory, so they are left out. A later
         // request that needs these defaults reports an error.
-        with_agent(parent, "describing the image", deadline, |client| match client.revision()? {
-            ..REVISION_LONG => Ok(()),
-            REVISION_LONG..REVISION_COMMANDS => client.request_done(&ToAgent::Image(of_image.clone())),
-            REVISION_COMMANDS.. => {
+        with_agent(parent, "describing the image", deadline, |client| {
+            let has = client.capabilities()?;
+            if has.image_defaults {
                 client.request_done(&ToAgent::Image(of_image.clone()))?;
-                let volumes = image_volumes(client)?;
-                client.request_done(&ToAgent::ImageVolumes(volumes))
             }
+            if has.commands {
+                let volumes = image_volumes(client)?;
+                client.request_done(&ToAgent::ImageVolumes(volumes))?;
+            }
+            Ok(())
         })?;
     }
     let mut servers = Vec::new();
@@ -261,7 +259,7 @@ pub(crate) fn wait_until_ready(
 }
 
 fn first_failure(client: &mut BlockingClient, pids: &[i32]) -> Result<Option<Exit>, AgentError> {
-    if client.revision()? >= REVISION_STREAMING {
+    if client.capabilities()?.streaming {
         for pid in pids {
             match client.exchange(&ToAgent::Status { pid: *pid })? {
                 FromAgent::Exited(exit) => return Ok(Some(exit)),
@@ -310,7 +308,7 @@ fn shell(command: &str, is_detached: bool) -> Exec {
 fn run(parent: &dyn Parent, step: &str, program: &Exec, deadline: Duration) -> Result<Option<i32>, EngineError> {
     let (mut output, mut detached) = (Vec::new(), None);
     let exit = with_agent(parent, step, deadline, |client| {
-        let is_command = program.is_detached && client.revision()? >= REVISION_COMMANDS;
+        let is_command = program.is_detached && client.capabilities()?.commands;
         let request = if is_command { ToAgent::StartCommand(program.clone()) } else { ToAgent::Exec(program.clone()) };
         let mut message = client.exchange(&request)?;
         loop {

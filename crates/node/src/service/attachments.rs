@@ -11,7 +11,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use agent::protocol::{REVISION_CONTAINERS, ToAgent};
+use agent::protocol::ToAgent;
 use api::wire::VolumeMount;
 use types::volume::Mount;
 use types::{FullName, MachineId};
@@ -136,7 +136,7 @@ impl Machines {
     fn connect_for_volumes(&self, id: MachineId) -> Result<BlockingClient, NodeError> {
         let failed = |error: AgentError| guest_error("changing the machine's volumes", &error, &self.console_of(id));
         let mut client = BlockingClient::handshake(self.connect(id)?, MOUNT_TIMEOUT).map_err(failed)?;
-        if client.revision().map_err(failed)? < REVISION_CONTAINERS {
+        if !client.capabilities().map_err(failed)?.hot_volumes {
             let message = format!("the agent of machine {id} is too old to attach or detach volumes");
             return Err(EngineError { kind: ErrorKind::Refused, message, remedy: REBUILD.to_owned() }.into());
         }

@@ -1,10 +1,10 @@
 //! Forks the children of an image and sets them up: identity, published ports and verification.
 
 use std::collections::HashMap;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use agent::protocol::REVISION_SPAWN;
 use api::wire::Child;
 use parking_lot::Mutex;
 use types::MachineId;
@@ -12,7 +12,7 @@ use vm::class::Devices;
 
 use super::fork::{ForkFrom, ForkSpec};
 use super::machines::Machines;
-use super::{OnDrop, Outcome, batch_outcome, in_parallel};
+use super::{Outcome, batch_outcome, in_parallel};
 use crate::clock::us;
 use crate::engine::{Ended, EngineError, ErrorKind, ForkOptions, ForkTimes, Forked, SpareRequest};
 use crate::error::NodeError;
@@ -75,7 +75,7 @@ impl Machines {
         let mut opened =
             spec.settings.id.filter(|_| is_resume).map(|id| self.open_ports(id, &spec.settings.ports)).transpose()?;
         self.registry.starting(&ids);
-        let _starting = OnDrop(|| self.registry.finish_starting(&ids));
+        let _starting = DropGuard::new((), |()| self.registry.finish_starting(&ids));
         let fork = Fork { since: began, children: u32::try_from(ids.len()).unwrap_or(u32::MAX) };
         let mut failures = Vec::new();
         let mut options = ForkOptions {
@@ -148,7 +148,7 @@ impl Machines {
     ) -> Vec<MachineId> {
         let start = |(id, identified): (MachineId, Identified)| {
             self.registry.starting(&[id]);
-            let _starting = OnDrop(|| self.registry.finish_starting(&[id]));
+            let _starting = DropGuard::new((), |()| self.registry.finish_starting(&[id]));
             let started = self.engine.set_running(id, true).and_then(|()| {
                 let first = began.elapsed();
                 let link = self.connect_spare(id, identified.link(), network)?;
@@ -349,13 +349,12 @@ impl Machines {
 
     /// Publishes a child's ports, which may be open already, and kills the child if that fails.
     fn publish(&self, id: MachineId, ports: &[Ports], opened: Option<Arc<[Published]>>) -> Result<(), NodeError> {
-        let revision = || {
-            let revision =
-                BlockingClient::handshake(self.engine.connect(id)?, HANDSHAKE_TIMEOUT).and_then(|mut client| client.revision());
-            revision.map_err(|error| guest_error("publishing ports", &error, &[]))
+        let capabilities = || {
+            let client = BlockingClient::handshake(self.engine.connect(id)?, HANDSHAKE_TIMEOUT);
+            client.and_then(|mut client| client.capabilities()).map_err(|error| guest_error("publishing ports", &error, &[]))
         };
         let open = || {
-            if revision()? < REVISION_SPAWN {
+            if !capabilities()?.sandbox {
                 let why = "the template was built by an older farfork version and must be rebuilt".to_owned();
                 return Err(NodeError::Publish { given: "the machine's ports".to_owned(), why });
             }

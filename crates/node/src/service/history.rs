@@ -1,5 +1,6 @@
 //! Reads and extends the histories of this node's machines, and lets one machine take over the ID of another.
 
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -10,9 +11,9 @@ use types::{ImageId, MachineId, Reason, Tenant};
 use uuid::Uuid;
 use vm::class::Devices;
 
+use super::Service;
 use super::links::Succession;
 use super::machines::Machines;
-use super::{OnDrop, Service};
 use crate::engine::{EngineError, ErrorKind};
 use crate::error::NodeError;
 use crate::guest::identity::{self, Subject};
@@ -212,7 +213,7 @@ impl Service {
 
         // Once the machine is killed, the loss of its successor would leave neither.
         self.machines.registry.hold_successor(successor)?;
-        let _hold = OnDrop(|| self.machines.registry.release_successor(successor));
+        let _hold = DropGuard::new((), |()| self.machines.registry.release_successor(successor));
         let record = old.record();
         let network = self.machines.prepare_succession(&record)?;
 

@@ -3,20 +3,18 @@
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-use agent::protocol::{Exit, Failed, FromAgent, PIECE, REVISION_TRUST, ToAgent};
-use types::{Digest, MachineId, Tenant};
+use agent::protocol::{FromAgent, PIECE, ToAgent};
+use types::{MachineId, Tenant};
 
 use super::{Machines, in_parallel};
 use crate::guest::blocking::{AgentError, BlockingClient, unexpected};
 use crate::guest::identity::greet;
+use crate::guest::old_agents;
 use network::Rules;
 
 /// Timeout for all guests of a fork together, since a guest can hold up its own installation.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(20);
 const INSTALL_TIMEOUT_PER_GUEST: Duration = Duration::from_millis(500);
-/// The script for agents that cannot install a CA, and the file in which it expects [`ROOTS`].
-const SCRIPT: &str = include_str!("trust.sh");
-const SCRIPT_ROOTS: &str = "/dev/.farfork-ca/roots.crt";
 /// The host's bundle, for images without one. Clients that brought their own would otherwise trust only the CA.
 static ROOTS: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let bundles = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/ca-bundle.pem"];
@@ -36,9 +34,8 @@ impl Machines {
     /// and failures are left to [`Self::install_authority`].
     pub(super) fn install_authority_early(&self, id: MachineId, rules: &Rules) {
         let Some(certificate) = rules.interception().map(|of| of.certificate.as_str()) else { return };
-        let install = |mut client: BlockingClient| match client.revision()? {
-            ..REVISION_TRUST => Ok(()),
-            REVISION_TRUST.. => install_by_agent(&mut client, id, certificate),
+        let install = |mut client: BlockingClient| {
+            if client.capabilities()?.trust { install_by_agent(&mut client, id, certificate) } else { Ok(()) }
         };
         if let Err(error) = self.greet_agent(id, INSTALL_TIMEOUT).and_then(install) {
             tracing::debug!(machine = %id, %error, "cannot install the CA before the identity");
@@ -51,9 +48,12 @@ impl Machines {
         let Some(certificate) = rules.interception().map(|of| of.certificate.as_str()) else { return };
         let until = Instant::now() + INSTALL_TIMEOUT + INSTALL_TIMEOUT_PER_GUEST.mul_f64(ids.len() as f64);
         in_parallel(ids, |id| {
-            let install = |mut client: BlockingClient| match client.revision()? {
-                ..REVISION_TRUST => install_by_script(&mut client, certificate),
-                REVISION_TRUST.. => install_by_agent(&mut client, *id, certificate),
+            let install = |mut client: BlockingClient| {
+                if client.capabilities()?.trust {
+                    install_by_agent(&mut client, *id, certificate)
+                } else {
+                    old_agents::install_authority(&mut client, certificate, &ROOTS)
+                }
             };
             if let Err(error) = self.greet_agent(*id, until.saturating_duration_since(Instant::now())).and_then(install) {
                 tracing::warn!(machine = %id, %error, "the guest does not trust the CA of its tenant's secrets");
@@ -74,19 +74,5 @@ fn install_by_agent(client: &mut BlockingClient, machine: MachineId, certificate
             client.request_done(&ToAgent::DataEnd)
         }
         other => Err(unexpected(&other)),
-    }
-}
-
-fn install_by_script(client: &mut BlockingClient, certificate: &str) -> Result<(), AgentError> {
-    let name = format!("farfork-{:.12}", Digest::of(certificate.as_bytes()).to_string());
-    let arguments = [name.as_str(), certificate, agent::sandbox::VARIABLES];
-    let mut exit = client.run_script(SCRIPT, &arguments)?;
-    if exit == Exit::Status(3) {
-        client.write_file(SCRIPT_ROOTS, &ROOTS)?;
-        exit = client.run_script(SCRIPT, &arguments)?;
-    }
-    match exit {
-        Exit::Status(0) => Ok(()),
-        _ => Err(AgentError::Failed(Failed { message: format!("the script that adds the CA failed: {exit:?}"), errno: 0 })),
     }
 }

@@ -1,6 +1,7 @@
 //! Machines of this node, running and ended.
 
 use std::collections::HashMap;
+use std::mem::DropGuard;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -18,7 +19,7 @@ use vm::class::Devices;
 use super::idle::Activity;
 use super::images::residency_of;
 use super::memory::Accounts;
-use super::{OnDrop, Outcome, batch_outcome, in_parallel};
+use super::{Outcome, batch_outcome, in_parallel};
 use crate::engine::{Ended, Engine, EngineError, ErrorKind, Freeze, ImageFacts, Residency, Usage};
 use crate::error::NodeError;
 use crate::metrics;
@@ -368,7 +369,7 @@ impl Machines {
     /// the detail of the exit reason.
     pub(super) fn end_claimed(&self, id: MachineId, why: &str) -> Result<(), NodeError> {
         // Release the claim even if the engine panics. A machine that stayed claimed could never be killed.
-        let _claim = OnDrop(|| self.registry.release_claim(id));
+        let _claim = DropGuard::new((), |()| self.registry.release_claim(id));
         let reason = match self.engine.kill(id) {
             Ok(()) | Err(EngineError { kind: ErrorKind::UnknownMachine, .. }) => Reason::Killed,
             Err(EngineError { kind: ErrorKind::Ended(reason), .. }) => reason,

@@ -144,15 +144,6 @@ pub fn batch_outcome<D, I>(done: Vec<D>, failures: Vec<(I, NodeError)>) -> Resul
     }
 }
 
-/// Calls a function when it is dropped, also during a panic.
-struct OnDrop<F: Fn()>(F);
-
-impl<F: Fn()> Drop for OnDrop<F> {
-    fn drop(&mut self) {
-        (self.0)();
-    }
-}
-
 /// Checks that a count is from 1 to [`COUNT_MAX`].
 ///
 /// # Errors

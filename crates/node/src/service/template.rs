@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::io::Read;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -43,7 +44,7 @@ impl Images {
             }
             builds.insert(name.clone(), Building { stage: Stage::Load, since: Instant::now() });
         }
-        let _unregister = super::OnDrop(|| {
+        let _unregister = DropGuard::new((), |()| {
             self.builds.lock().remove(name);
         });
         let mut times = Vec::new();

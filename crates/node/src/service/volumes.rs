@@ -3,18 +3,13 @@
 use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 use std::os::unix::net::UnixStream;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use agent::build::START_FILE;
-use agent::protocol::{
-    Exit, Failed, FromAgent, REVISION_COMMANDS, REVISION_CONTAINERS, REVISION_VOLUMES, TEXT_MAX, ToAgent, WARNINGS_MAX,
-};
-use agent::sandbox::{FileOperation, FileOrder};
+use agent::protocol::{Failed, FromAgent, TEXT_MAX, ToAgent, WARNINGS_MAX};
 use api::wire::Lifecycle;
 use control::state::ImageKey;
-use types::volume::Mode;
 use types::{Digest, DiskSize, MachineId, Tenant};
 
 use super::Service;
@@ -23,8 +18,8 @@ use crate::engine::{EngineError, ErrorKind};
 use crate::error::NodeError;
 use crate::guest::blocking::{AgentError, BlockingClient, unexpected};
 use crate::guest::identity::greet;
-use crate::guest::template::{Parent, image_volumes, wait_until_ready};
-use crate::guest::{guest_error, start};
+use crate::guest::template::{Parent, wait_until_ready};
+use crate::guest::{guest_error, old_agents, start};
 use crate::registry::Machine;
 use crate::settings::REBUILD;
 use crate::volumes::{Volume, Volumes};
@@ -35,7 +30,6 @@ pub(super) const MOUNT_TIMEOUT: Duration = Duration::from_secs(240);
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum number of restarted commands that a guest may report.
 const COMMANDS_MAX: usize = 256;
-const OLD_AGENT_SCRIPT: &str = include_str!("old_agent_volumes.sh");
 /// Time that a guest gets for writing its cached changes before it is paused or killed.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 /// Disk rate during that flush, which no disk reaches.
@@ -91,14 +85,14 @@ impl Machines {
         let connect = || {
             let mut client =
                 greet(self.engine.connect(id).map_err(|_| AgentError::Gone)?, &|| self.engine.connect(id).ok(), MOUNT_TIMEOUT)?;
-            let revision = client.revision()?;
-            if revision < REVISION_VOLUMES {
+            let has = client.capabilities()?;
+            if !has.volumes {
                 return Err(AgentError::Failed(Failed {
                     message: format!("the guest's agent is too old: {REBUILD}"),
                     errno: 0,
                 }));
             }
-            if revision >= REVISION_COMMANDS {
+            if has.commands {
                 client.request_done(&ToAgent::PrepareMounts(volumes.iter().map(|volume| volume.mount.clone()).collect()))?;
             }
             Ok(client)
@@ -118,8 +112,8 @@ impl Machines {
         let child = Child { machines: self, id };
         let failed = |error: AgentError| guest_error("starting programs on the volumes", &error, &child.console());
         let mut client = BlockingClient::handshake(child.connect()?, MOUNT_TIMEOUT).map_err(failed)?;
-        if client.revision().map_err(failed)? < REVISION_COMMANDS {
-            return finish_with_old_agent(&mut client, volumes).map_err(failed);
+        if !client.capabilities().map_err(failed)?.commands {
+            return old_agents::finish_mounts(&mut client, volumes).map_err(failed);
         }
         let mut warnings: Vec<String> = Vec::new();
         let mut pids = Vec::new();
@@ -184,7 +178,7 @@ impl Machines {
     }
 
     /// Has a guest write its cached changes to its persistent volumes, and make no further ones. Call this just before its vCPUs
-    /// are stopped; it does nothing once they are. An agent before [`REVISION_CONTAINERS`] only writes its changes.
+    /// are stopped; it does nothing once they are. An older agent only writes its changes.
     ///
     /// # Errors
     /// If the guest fails or takes too long. It then goes on as before.
@@ -248,42 +242,10 @@ impl Parent for Child<'_> {
 /// Returns the connection for which an agent holds its volumes.
 fn hold(stream: UnixStream, machine: &Machine) -> Result<BlockingClient, AgentError> {
     let mut client = BlockingClient::handshake(stream, FLUSH_TIMEOUT)?;
-    if client.revision()? >= REVISION_CONTAINERS {
+    if client.capabilities()?.hot_volumes {
         client.request_done(&ToAgent::HoldVolumes)?;
-        return Ok(client);
-    }
-
-    for mount in machine.volumes.iter().filter(|mount| mount.is_persistent()) {
-        // The agent syncs the file system after a change, even an empty one.
-        let operation = FileOperation::Change { uid: None, gid: None, mode: None };
-        client.request_done(&ToAgent::File(FileOrder { path: mount.path.clone(), user: Some("0".to_owned()), operation }))?;
+    } else {
+        old_agents::flush_volumes(&mut client, machine)?;
     }
     Ok(client)
-}
-
-/// Turns on periodic writeback for an agent that neither does that nor restarts commands. Returns warnings.
-fn finish_with_old_agent(client: &mut BlockingClient, volumes: &[Volume]) -> Result<Vec<String>, AgentError> {
-    let persistent = volumes.iter().filter(|volume| volume.mount.mode == Mode::Persistent);
-    let paths: Vec<&str> = persistent.map(|volume| volume.mount.path.as_str()).collect();
-    if paths.is_empty() {
-        return Ok(Vec::new());
-    }
-    let mut warnings = Vec::new();
-    let is_covered = match client.run_script(OLD_AGENT_SCRIPT, &paths) {
-        Ok(Exit::Status(0)) => false,
-        Ok(Exit::Status(3)) => true,
-        Ok(_) | Err(AgentError::Failed(_)) => {
-            warnings.push(format!("this guest writes to its volumes only on `sync`, and at its end: {REBUILD}"));
-            false
-        }
-        Err(error) => return Err(error),
-    };
-    let has_command = start::decode(&client.read_file(START_FILE)?).is_some_and(|record| record.warm.program.is_some());
-    let is_mounted = |declared: &String| {
-        paths.iter().any(|path| Path::new(path).starts_with(declared) || Path::new(declared).starts_with(path))
-    };
-    if is_covered || has_command && image_volumes(client)?.iter().any(is_mounted) {
-        warnings.push(format!("a program has started before its volume was mounted, and may write beneath it: {REBUILD}"));
-    }
-    Ok(warnings)
 }

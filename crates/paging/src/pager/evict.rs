@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use pages::transfer::ExtentId;
+use types::Backoff;
 use types::{EXTENT_SIZE, ExtentIndex, Reason};
 
 use super::fetch::Fetch;
@@ -70,14 +71,14 @@ impl Fetch {
     /// Keeps freeing the image's copies of the pages that its only child has overwritten. Otherwise a resumed machine could take
     /// twice the memory that it had before its pause.
     pub(super) async fn free_overwritten_pages(self: Rc<Self>) {
-        let mut interval = OVERWRITTEN_INTERVAL_MIN;
+        let mut intervals = Backoff::new(OVERWRITTEN_INTERVAL_MIN, OVERWRITTEN_INTERVAL_MAX);
         loop {
-            tokio::time::sleep(interval).await;
+            tokio::time::sleep(intervals.next_delay()).await;
             let freed = self.host_image.free_overwritten(OVERWRITTEN_BATCH);
-            interval = match freed.len() {
-                OVERWRITTEN_BATCH => OVERWRITTEN_INTERVAL_MIN,
-                _ => (interval * 2).min(OVERWRITTEN_INTERVAL_MAX),
-            };
+            if freed.len() == OVERWRITTEN_BATCH {
+                intervals.reset();
+            }
+
             let mut state = self.state.borrow_mut();
             for (region, extent) in freed {
                 let id = ExtentId { region: u8::try_from(region).expect("a head has at most 8 regions"), extent };

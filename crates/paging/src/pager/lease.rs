@@ -12,6 +12,7 @@ use futures_util::stream::FuturesUnordered;
 use pages::client::{Link, LinkError};
 use pages::transfer::SourceId;
 use pages::wire::{LeaseToken, Opened, RefusalCode};
+use types::Backoff;
 use types::manifest::HASH_PAGE_DIGESTS;
 use types::{Digest, HashPage, Head, Manifest, RegionHead};
 use vm::HostImage;
@@ -211,7 +212,7 @@ impl Fetch {
     /// Renews the lease at a source, and acquires a new one if it is lost, until the fetch ends.
     async fn keep_source(self: Rc<Self>, id: SourceId, mut lasts: Option<Duration>) {
         let (tenant, digest) = &self.key;
-        let mut pause = RETRY_DELAY;
+        let mut backoff = Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX);
         loop {
             if self.state.borrow().sources[&id].state == SourceState::Quarantined {
                 tokio::time::sleep(QUARANTINE).await;
@@ -247,14 +248,13 @@ impl Fetch {
                 }
                 _ => match link.open(tenant, *digest, timeout).await {
                     Ok(opened) => {
-                        pause = RETRY_DELAY;
+                        backoff.reset();
                         lasts = Some(opened.lease_for);
                         self.on_opened(id, &opened);
                     }
                     Err(error) => {
                         self.source_failed(id, &error);
-                        tokio::time::sleep(pause).await;
-                        pause = (pause * 2).min(RETRY_DELAY_MAX);
+                        tokio::time::sleep(backoff.next_delay()).await;
                     }
                 },
             }

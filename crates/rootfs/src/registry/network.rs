@@ -12,7 +12,7 @@ use std::{io, iter};
 use http_body_util::Full;
 use hyper::Uri;
 use hyper::body::Bytes;
-use hyper::client::conn::http1::{self, SendRequest};
+use hyper::client::conn::http1::SendRequest;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::proxy::matcher::Matcher;
@@ -159,11 +159,7 @@ impl Network {
     pub(super) async fn connect(&self, to: &Origin, host: &str) -> Result<Sender, RegistryError> {
         let stream = self.tcp(to, host).await?;
         let stream = if to.is_plain { Box::new(stream) } else { self.start_tls(to, host, stream).await? };
-        let broken = |error| unreachable(host, io::Error::other(error));
-        let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
-        // Drive the HTTP connection in a background task, which ends once the sender and the last response are dropped.
-        tokio::spawn(connection);
-        Ok(sender)
+        api::http1::connect(stream).await.map_err(|error| unreachable(host, io::Error::other(error)))
     }
 
     async fn start_tls(&self, to: &Origin, host: &str, stream: TcpStream) -> Result<Box<dyn Stream>, RegistryError> {

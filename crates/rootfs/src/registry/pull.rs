@@ -16,6 +16,7 @@ use hyper::header::{self, HeaderMap};
 use hyper_util::client::proxy::matcher::Matcher;
 use serde_json::json;
 use tokio::runtime::{Builder, Runtime};
+use types::Backoff;
 
 use super::super::digest::Digest;
 use super::super::message::warn;
@@ -72,7 +73,7 @@ pub(crate) struct Pull {
     runtime: Runtime,
     parts: RefCell<Parts>,
     progress: Progress,
-    backoff: Backoff,
+    wait_budget: WaitBudget,
     layers: Option<LayerCache>,
     /// Digest of the top-level manifest.
     digest: String,
@@ -93,7 +94,7 @@ struct Progress {
 }
 
 /// A pull's budget for long `Retry-After` delays.
-struct Backoff {
+struct WaitBudget {
     left: Cell<Duration>,
     /// End of the latest delay.
     until: Cell<Instant>,
@@ -123,7 +124,7 @@ impl Pull {
             runtime,
             parts: RefCell::new(Parts { file, end: 0, ranges: BTreeMap::new() }),
             progress: Progress { on_progress, received: Cell::new(0), of: Cell::new(0) },
-            backoff: Backoff::new(if config.has_fallback { Duration::ZERO } else { BACKOFF_TOTAL_MAX }),
+            wait_budget: WaitBudget::new(if config.has_fallback { Duration::ZERO } else { BACKOFF_TOTAL_MAX }),
             layers: config.layers,
             digest: String::new(),
         };
@@ -212,20 +213,28 @@ impl Pull {
 
     /// Downloads to offset `at` of the file, retrying transient failures. Returns the length.
     async fn download(&self, wanted: &Download<'_>, at: u64) -> Result<u64, RegistryError> {
-        let (mut received, mut attempts, mut counted, mut retry_delay) = (0, 0, 0, self.session.retry_delay());
+        let mut received = 0;
+        let mut attempts = 0;
+        let mut counted = 0;
+        let mut backoff = Backoff::new(self.session.retry_delay(), RETRY_AFTER_MAX);
+
         loop {
             let error = match self.try_download(wanted, at, &mut received).await {
                 Ok(()) => return Ok(received),
                 Err(error) => error,
             };
             if received >= counted + PROGRESS_BYTES {
-                (attempts, counted, retry_delay) = (0, received, self.session.retry_delay());
+                attempts = 0;
+                counted = received;
+                backoff.reset();
             }
+
+            let retry_delay = backoff.next_delay();
             attempts += 1;
             let is_transient = error.is_transient() && self.session.has_responded();
             let delay = match error {
                 RegistryError::RateLimited { after: Some(after), .. }
-                    if attempts < ATTEMPTS_MAX && self.backoff.admit(after, Instant::now()) =>
+                    if attempts < ATTEMPTS_MAX && self.wait_budget.admit(after, Instant::now()) =>
                 {
                     if after > RETRY_AFTER_MAX {
                         let host = self.session.host();
@@ -240,8 +249,6 @@ impl Pull {
                 error => return Err(error),
             };
             tokio::time::sleep(delay).await;
-            // A long delay is not doubled, since that would bypass the budget.
-            retry_delay = delay.min(RETRY_AFTER_MAX) * 2;
         }
     }
 
@@ -329,7 +336,7 @@ impl Progress {
     }
 }
 
-impl Backoff {
+impl WaitBudget {
     fn new(budget: Duration) -> Self {
         Self { left: Cell::new(budget), until: Cell::new(Instant::now()) }
     }
@@ -358,7 +365,7 @@ mod tests {
 
     #[test]
     fn long_delays_share_one_budget() {
-        let backoff = Backoff::new(BACKOFF_TOTAL_MAX);
+        let backoff = WaitBudget::new(BACKOFF_TOTAL_MAX);
         let start = Instant::now();
         let admit = |delay_s, at_s| backoff.admit(Duration::from_secs(delay_s), start + Duration::from_secs(at_s));
         assert!(!admit(301, 0) && !admit(u64::MAX, 0));

@@ -13,6 +13,7 @@ use hyper_util::client::proxy::matcher::Matcher;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::runtime::{Builder, Runtime};
+use types::Backoff;
 
 use super::super::digest::Digest;
 use super::super::paths;
@@ -186,8 +187,10 @@ impl Repository {
         T: Send + 'static,
         F: Future<Output = Result<T, RegistryError>> + Send + 'static,
     {
-        let (mut attempts, mut delay) = (0, self.session.retry_delay());
+        let mut attempts = 0;
+        let mut backoff = Backoff::new(self.session.retry_delay(), BACKOFF_MAX);
         loop {
+            let delay = backoff.next_delay();
             attempts += 1;
             let is_last = attempts >= ATTEMPTS_MAX;
             self.wait_for_backoff()?;
@@ -205,7 +208,6 @@ impl Repository {
                 outcome => return outcome,
             }
             std::thread::sleep(delay);
-            delay *= 2;
         }
     }
 

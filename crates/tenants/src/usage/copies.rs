@@ -10,11 +10,11 @@ use std::time::{Duration, SystemTime};
 use api::Caller;
 use api::wire::{UsageQuery, UsageRow};
 use futures_util::future::join_all;
+use jiff::civil::Date;
 use membership::peers::{Call, Message};
 use membership::{Membership, OperationError};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
-use time::Date;
 use types::NodeId;
 
 use super::days::{Day, Days, parse_day, today};

@@ -8,10 +8,12 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use api::ErrorCode;
+use jiff::Timestamp;
+use jiff::civil::Date;
+use jiff::tz::Offset;
 use membership::OperationError;
 use node::registry::Metered;
 use serde::{Deserialize, Serialize};
-use time::{Date, Month, OffsetDateTime};
 use types::Tenant;
 
 pub(super) const FORMAT: u32 = 1;
@@ -94,19 +96,19 @@ impl Days {
 }
 
 pub(super) fn today() -> Date {
-    OffsetDateTime::from(identity::clock::wall()).date()
+    day_of(identity::clock::wall())
 }
 
 pub(super) fn first_kept_day() -> Date {
-    OffsetDateTime::from(identity::clock::wall() - RETENTION).date()
+    day_of(identity::clock::wall() - RETENTION)
+}
+
+fn day_of(time: SystemTime) -> Date {
+    Offset::UTC.to_datetime(Timestamp::try_from(time).unwrap_or_default()).date()
 }
 
 pub(super) fn parse_day(text: &str) -> Result<Date, OperationError> {
-    let parse = || {
-        let [year, month, day] = text.split('-').collect::<Vec<_>>()[..] else { return None };
-        let year = year.parse().ok().filter(|_| year.len() == 4)?;
-        Date::from_calendar_date(year, Month::try_from(month.parse::<u8>().ok()?).ok()?, day.parse().ok()?).ok()
-    };
+    let date = Date::strptime("%Y-%m-%d", text).ok().filter(|date| date.year() >= 1000);
     let message = || format!("invalid date {:?}", format!("{text:.20}"));
-    parse().ok_or_else(|| OperationError::new(ErrorCode::BadRequest, message(), "write a day of the calendar as YYYY-MM-DD"))
+    date.ok_or_else(|| OperationError::new(ErrorCode::BadRequest, message(), "write a day of the calendar as YYYY-MM-DD"))
 }

@@ -20,6 +20,7 @@ use std::time::Duration;
 use api::wire::{UsageAnswer, UsageQuery};
 use api::{Caller, ErrorCode};
 use control::State;
+use jiff::civil::Date;
 use membership::background::supervise;
 use membership::directory::DirectoryRequest;
 use membership::{ClusterError, LocalNode, Membership, OperationError, peers};
@@ -27,8 +28,8 @@ use node::clock::unix_ms;
 use node::registry::Metered;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use time::Date;
 use tokio::sync::Notify;
+use types::Backoff;
 use types::NodeId;
 
 use copies::Copies;
@@ -97,7 +98,7 @@ impl Metering {
     /// Copies this node's usage to the voters after each write, and whenever the voters change.
     async fn copy_changes(self: Arc<Self>) {
         let (Ok(member), Some((days, copies))) = (self.local.member(), self.files.get()) else { return };
-        let mut retry_delay = COPY_RETRY_DELAY;
+        let mut backoff = Backoff::new(COPY_RETRY_DELAY, FLUSH_INTERVAL);
         loop {
             let voters = member.directory_nodes();
             let voters_change = async {
@@ -106,12 +107,15 @@ impl Metering {
                 }
             };
             let is_copied = copies.send(member, days).await;
-            let delay = if is_copied { FLUSH_INTERVAL } else { retry_delay };
-            retry_delay = if is_copied { COPY_RETRY_DELAY } else { (retry_delay * 2).min(FLUSH_INTERVAL) };
+            if is_copied {
+                backoff.reset();
+            }
+
+            let delay = if is_copied { FLUSH_INTERVAL } else { backoff.next_delay() };
             tokio::select! {
                 () = tokio::time::sleep(delay) => {}
                 () = self.written.notified(), if is_copied => {}
-                () = voters_change => retry_delay = COPY_RETRY_DELAY,
+                () = voters_change => backoff.reset(),
             }
         }
     }

@@ -5,10 +5,10 @@ use std::ops::RangeInclusive;
 
 use api::wire::{UsageQuery, UsageRow};
 use api::{Caller, ErrorCode};
+use jiff::civil::Date;
 use membership::OperationError;
 use membership::directory::Entry;
 use node::registry::{Metered, Totals};
-use time::Date;
 use types::Tenant;
 
 use super::days::{Tenants, parse_day};
@@ -71,7 +71,7 @@ impl Rows {
     /// Adds a lost machine, from the time until which its node has counted it until that node was declared lost.
     pub(super) fn add_lost(&mut self, entry: &Entry, counted_until_unix_ms: u64) {
         let Some(ended) = &entry.machine.ended else { return };
-        let midnight = |day: &Date| day.midnight().assume_utc().unix_timestamp() as f64;
+        let midnight = |day: &Date| day.duration_since(Date::constant(1970, 1, 1)).as_secs_f64();
         let since = entry.since_unix_ms.max(counted_until_unix_ms) as f64 / 1000.0;
         let until = ended.unix_ms as f64 / 1000.0;
         let seconds = until.min(midnight(self.days.end()) + 86_400.0) - since.max(midnight(self.days.start()));

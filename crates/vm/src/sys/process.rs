@@ -24,7 +24,7 @@ const CLONE_INTO_CGROUP: u64 = 1 << 33;
 pub(crate) fn fork_into(
     namespaces: UnshareFlags,
     cgroup: Option<BorrowedFd<'_>>,
-    life: impl FnOnce() -> std::convert::Infallible,
+    life: impl FnOnce() -> !,
 ) -> io::Result<Child> {
     let mut pidfd: libc::c_int = -1;
     let (flags, signal) = (u64::from(namespaces.bits()) | libc::CLONE_PIDFD as u64, libc::SIGCHLD as u64);

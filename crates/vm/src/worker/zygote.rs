@@ -2,7 +2,6 @@
 //! system and no network, and holds nothing but the devices that workers need.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -221,7 +220,7 @@ impl<'a> Zygote<'a> {
     }
 
     /// Runs a worker, in the new process. Never returns.
-    fn be_worker(&self, socket: OwnedFd, groups: &[OwnedFd], uid: u32) -> Infallible {
+    fn be_worker(&self, socket: OwnedFd, groups: &[OwnedFd], uid: u32) -> ! {
         // Join the cgroups first, so that they account for everything that the worker allocates.
         let entered = groups.iter().try_for_each(|group| rustix::io::write(group, b"0").map(drop));
         let mut kept = vec![self.proc.as_fd(), socket.as_fd()];

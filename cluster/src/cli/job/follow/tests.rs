@@ -96,7 +96,7 @@ fn serve(socket: PathBuf, script: &Shared) -> JoinHandle<()> {
 
 fn refused(status: StatusCode, code: &str) -> Response {
     let (message, remedy) = (format!("refused by {code}"), "try again".to_owned());
-    let error = ErrorBody { code: code.to_owned(), message, remedy, reason: None };
+    let error = ErrorBody { code: code.to_owned(), message, remedy, reason: None, errno: None };
     (status, Json(ErrorAnswer { error })).into_response()
 }
 

@@ -10,6 +10,7 @@ use tar::Header;
 
 use super::super::container::context;
 use super::pack::{OWN_FILES, Packer};
+use crate::archive::Found;
 use crate::build::DISK_STAGING;
 use crate::sandbox::VARIABLES;
 use crate::trees::IDENTITY_FILES;
@@ -35,7 +36,7 @@ pub(super) fn pack(root: &Path, to: &mut dyn Write) -> io::Result<()> {
 
         // Joining an empty path adds the slash with which the name of a directory ends.
         let shown = if metadata.is_dir() { name.join("") } else { name.to_owned() };
-        packer.append(&root.join(name), &shown, metadata)
+        packer.append(&Found { path: root.join(name), name: shown, metadata: metadata.clone() })
     })?;
     packer.builder.finish()
 }

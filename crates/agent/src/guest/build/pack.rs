@@ -2,15 +2,15 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::fs::{self, File, Metadata};
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use tar::{Builder, EntryType, Header};
+use tar::{Builder, EntryType};
 
 use super::super::container::context;
 use super::ATTRIBUTE_PREFIX;
+use crate::archive::{Found, Preserve, Walk};
 use crate::build::{DIRECTORY_PREFIX, ENVIRONMENT_FILE, FILE_PREFIX, IMAGE_FILE, MULTILINE_FILE, START_FILE};
 
 /// Files that describe this image, and would misdescribe the one that they are copied to.
@@ -54,57 +54,41 @@ impl<W: Write> Packer<W> {
         } else {
             Path::new(FILE_PREFIX).join(path.file_name().unwrap_or_default())
         };
-        let mut rest = vec![(real, name)];
-        while let Some((path, name)) = rest.pop() {
-            let metadata = path.symlink_metadata()?;
+
+        let device = top.dev();
+        let mut walk = Walk::new(Found { path: real, name, metadata: top });
+        while let Some(found) = walk.next() {
             // Leave out /proc, /sys and /dev.
-            if metadata.dev() != top.dev()
-                || metadata.file_type().is_socket()
-                || OWN_FILES.iter().any(|own| path == Path::new(own))
+            if found.metadata.dev() != device
+                || found.metadata.file_type().is_socket()
+                || OWN_FILES.iter().any(|own| found.path == Path::new(own))
             {
                 continue;
             }
-            self.append(&path, &name, &metadata)?;
-            if metadata.is_dir() {
-                for entry in fs::read_dir(&path)? {
-                    let entry = entry?;
-                    rest.push((entry.path(), name.join(entry.file_name())));
-                }
-            }
+            self.append(&found)?;
+            walk.enter(&found)?;
         }
         Ok(())
     }
 
     /// Packs one entry. If its file has been deleted meanwhile, this fails before anything is written.
-    pub(super) fn append(&mut self, path: &Path, name: &Path, metadata: &Metadata) -> io::Result<()> {
-        let content = metadata.is_file().then(|| File::open(path)).transpose()?;
-        let target = metadata.is_symlink().then(|| fs::read_link(path)).transpose()?;
-        let attributes = self.attributes(path)?;
+    pub(super) fn append(&mut self, found: &Found) -> io::Result<()> {
+        let opened = found.open()?;
+        let attributes = self.attributes(&found.path)?;
 
-        let mut header = Header::new_gnu();
-        header.set_metadata(metadata);
-        if metadata.is_file() && metadata.nlink() > 1 {
-            match self.linked.entry(metadata.ino()) {
+        if found.metadata.is_file() && found.metadata.nlink() > 1 {
+            match self.linked.entry(found.metadata.ino()) {
                 Entry::Occupied(first) => {
+                    let mut header = found.header(Preserve::Owners);
                     header.set_entry_type(EntryType::Link);
-                    header.set_size(0);
-                    return self.builder.append_link(&mut header, name, first.get());
+                    return self.builder.append_link(&mut header, &found.name, first.get());
                 }
-                Entry::Vacant(entry) => drop(entry.insert(name.to_owned())),
+                Entry::Vacant(entry) => drop(entry.insert(found.name.clone())),
             }
         }
 
         self.builder.append_pax_extensions(attributes.iter().map(|(key, value)| (key.as_str(), &value[..])))?;
-        if let Some(target) = target {
-            self.builder.append_link(&mut header, name, target)
-        } else if let Some(file) = content {
-            // The header fixes the length, but a program may be changing it.
-            self.builder.append_data(&mut header, name, file.chain(io::repeat(0)).take(metadata.len()))
-        } else {
-            header.set_device_major(rustix::fs::major(metadata.rdev()))?;
-            header.set_device_minor(rustix::fs::minor(metadata.rdev()))?;
-            self.builder.append_data(&mut header, name, io::empty())
-        }
+        opened.append(&mut self.builder, Preserve::Owners)
     }
 
     fn attributes(&mut self, path: &Path) -> io::Result<Vec<(String, Vec<u8>)>> {

@@ -15,7 +15,7 @@ pub(in crate::guest) fn remove_stored(root: &Path) -> io::Result<()> {
     let within = |path: &str| root.join(path.trim_start_matches('/'));
     for entry in fs::read_dir(root.join(CERTIFICATES)).into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
-        let Some(digest) = name.strip_prefix("farfork-").and_then(|rest| rest.strip_suffix(".crt")) else { continue };
+        let Some(digest) = name.strip_circumfix("farfork-", ".crt") else { continue };
         if digest.len() != 12 || !digest.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             continue;
         }

@@ -77,7 +77,7 @@ fn probe(guest: &Guest, check: &HealthCheck, program: &Exec) -> io::Result<(i32,
     };
 
     // Each invalid byte grows to three.
-    let mut output = String::from_utf8_lossy(&output).into_owned();
+    let mut output = String::from_utf8_lossy_owned(output);
     output.truncate(output.floor_char_boundary(CHECK_OUTPUT_BYTES_MAX));
     Ok((exit_code, output))
 }

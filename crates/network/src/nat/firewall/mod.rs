@@ -182,7 +182,7 @@ fn obstacle(firewall: &str, drops: &[(Flow, &str)], command: impl Fn(Flow, &str)
 /// Runs a program and returns its output, or `None` if it is not installed.
 fn output_of(program: &'static str, arguments: &[&str]) -> Result<Option<String>, FirewallError> {
     match Command::new(program).args(arguments).output() {
-        Ok(output) if output.status.success() => Ok(Some(String::from_utf8_lossy(&output.stdout).into_owned())),
+        Ok(output) if output.status.success() => Ok(Some(String::from_utf8_lossy_owned(output.stdout))),
         Ok(output) => {
             let errors = String::from_utf8_lossy(&output.stderr);
             Err(FirewallError {

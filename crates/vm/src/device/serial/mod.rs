@@ -8,7 +8,6 @@
 mod persist;
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::io::{self, Write};
 use std::ops::Range;
 use std::sync::Arc;
@@ -84,9 +83,9 @@ pub struct Serial {
 pub(super) struct Interrupt(Option<Line>);
 
 impl Trigger for Interrupt {
-    type E = Infallible;
+    type E = !;
 
-    fn trigger(&self) -> Result<(), Infallible> {
+    fn trigger(&self) -> Result<(), !> {
         if let Some(line) = &self.0 {
             line.raise();
         }

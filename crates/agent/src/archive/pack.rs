@@ -1,0 +1,310 @@
+//! Packs files as tar, for copies, build contexts and the files of jobs. A [`Walk`] finds the files, and [`Opened::append`] writes
+//! each. Files may be written concurrently, so each is archived with the length that it had when it was opened.
+
+use std::fs::{self, File, Metadata, OpenOptions};
+use std::io::{self, Read, Seek, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::PathBuf;
+
+use rustix::fs::SeekFrom;
+use tar::{Builder, EntryType, Header};
+
+/// Largest size in bytes that `stat` reports for a virtual file, as in /proc and /sys. Such files also report zero blocks.
+const VIRTUAL_REPORTED_BYTES_MAX: u64 = 4096;
+/// Maximum number of bytes that are read from a virtual file, as in /proc and /sys.
+const VIRTUAL_BYTES_MAX: u64 = 16 << 20;
+
+/// The properties of files that an archive keeps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Preserve {
+    /// Only whether a file is executable, so that the same files always give the same archive.
+    Content,
+    /// Permissions and modification times.
+    Permissions,
+    /// Also owners. Such an archive is a copy of files in use, so one that shrinks meanwhile is padded and causes no error.
+    Owners,
+    /// Also the holes of sparse files.
+    Holes,
+}
+
+/// A file of any type, with its name in the archive.
+#[derive(Clone, Debug)]
+pub struct Found {
+    /// Its path in the file system.
+    pub path: PathBuf,
+    /// Its path in the archive.
+    pub name: PathBuf,
+    /// Its metadata, or that of its target if it is a link that is to be followed.
+    pub metadata: Metadata,
+}
+
+/// Yields a file, and the contents of each directory that the caller [enters](Walk::enter).
+#[derive(Debug)]
+pub struct Walk(Vec<Found>);
+
+/// A file that can be archived even if it is deleted now.
+#[derive(Debug)]
+pub struct Opened<'a> {
+    found: &'a Found,
+    content: Content,
+}
+
+#[derive(Debug)]
+enum Content {
+    File(File),
+    Target(PathBuf),
+    None,
+}
+
+/// Packs a file, or a directory with its contents. Skips sockets, pipes and devices, and returns their paths. Holes in sparse
+/// files are preserved if `keeps_holes`, and written as zeros otherwise.
+///
+/// # Errors
+/// If a file cannot be read or the archive cannot be written.
+pub fn pack<W: Write>(builder: &mut Builder<W>, source: PathBuf, name: PathBuf, keeps_holes: bool) -> io::Result<Vec<PathBuf>> {
+    let preserve = if keeps_holes { Preserve::Holes } else { Preserve::Owners };
+    let mut walk = Walk::new(Found { metadata: source.symlink_metadata()?, path: source, name });
+    let mut skipped = Vec::new();
+
+    while let Some(found) = walk.next() {
+        if found.is_special() {
+            skipped.push(found.path);
+            continue;
+        }
+        found.open()?.append(builder, preserve)?;
+        walk.enter(&found)?;
+    }
+    Ok(skipped)
+}
+
+impl Walk {
+    /// Starts a walk at this file.
+    #[must_use]
+    pub fn new(top: Found) -> Self {
+        Self(vec![top])
+    }
+
+    /// Adds the contents of a directory to the walk. Does nothing for any other file.
+    ///
+    /// # Errors
+    /// If the directory cannot be read.
+    pub fn enter(&mut self, directory: &Found) -> io::Result<()> {
+        if !directory.metadata.is_dir() {
+            return Ok(());
+        }
+
+        for entry in directory.path.read_dir()? {
+            let entry = entry?;
+            self.0.push(Found {
+                path: entry.path(),
+                name: directory.name.join(entry.file_name()),
+                metadata: entry.metadata()?,
+            });
+        }
+        Ok(())
+    }
+}
+
+impl Iterator for Walk {
+    type Item = Found;
+
+    fn next(&mut self) -> Option<Found> {
+        self.0.pop()
+    }
+}
+
+impl Found {
+    /// Returns whether this is a socket, a pipe or a device.
+    #[must_use]
+    pub fn is_special(&self) -> bool {
+        !(self.metadata.is_file() || self.metadata.is_dir() || self.metadata.is_symlink())
+    }
+
+    /// Opens the file, or reads the link.
+    ///
+    /// # Errors
+    /// If the file has gone or is unreadable.
+    pub fn open(&self) -> io::Result<Opened<'_>> {
+        let content = if self.metadata.is_file() {
+            // Non-blocking, because reading some kernel files blocks until there is more data.
+            Content::File(OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(&self.path)?)
+        } else if self.metadata.is_symlink() {
+            Content::Target(fs::read_link(&self.path)?)
+        } else {
+            Content::None
+        };
+        Ok(Opened { found: self, content })
+    }
+
+    /// Returns the file's header, with a size of 0.
+    #[must_use]
+    pub fn header(&self, preserve: Preserve) -> Header {
+        let metadata = &self.metadata;
+        let mut header = Header::new_gnu();
+        header.set_metadata(metadata);
+        header.set_size(0);
+        if matches!(preserve, Preserve::Owners | Preserve::Holes) {
+            return header;
+        }
+
+        let mut reduced = Header::new_gnu();
+        reduced.set_entry_type(header.entry_type());
+        reduced.set_uid(0);
+        reduced.set_gid(0);
+        reduced.set_size(0);
+
+        if preserve == Preserve::Permissions {
+            reduced.set_mode(metadata.mode() & 0o7777);
+            reduced.set_mtime(u64::try_from(metadata.mtime()).unwrap_or(0));
+        } else {
+            reduced.set_mode(match header.entry_type() {
+                EntryType::Symlink => 0o777,
+                EntryType::Regular if metadata.mode() & 0o111 == 0 => 0o644,
+                _ => 0o755,
+            });
+            reduced.set_mtime(0);
+        }
+        reduced
+    }
+}
+
+impl Opened<'_> {
+    /// Adds the file to an archive.
+    ///
+    /// # Errors
+    /// If the file cannot be read or the archive cannot be written.
+    pub fn append<W: Write>(self, builder: &mut Builder<W>, preserve: Preserve) -> io::Result<()> {
+        let Found { name, metadata, .. } = self.found;
+        let mut header = self.found.header(preserve);
+
+        match self.content {
+            Content::File(file) => append_file(builder, self.found, file, preserve),
+            Content::Target(target) => builder.append_link(&mut header, name, target),
+            Content::None => {
+                if self.found.is_special() {
+                    let device = rustix::fs::Dev::try_from(metadata.rdev()).map_err(io::Error::other)?;
+                    header.set_device_major(rustix::fs::major(device))?;
+                    header.set_device_minor(rustix::fs::minor(device))?;
+                }
+                builder.append_data(&mut header, name, io::empty())
+            }
+        }
+    }
+}
+
+fn append_file<W: Write>(builder: &mut Builder<W>, found: &Found, mut file: File, preserve: Preserve) -> io::Result<()> {
+    let metadata = file.metadata()?;
+    let mut header = found.header(preserve);
+    let truncated = || io::Error::other(format!("{} was truncated while it was being copied; retry", found.path.display()));
+
+    if metadata.blocks() == 0 && metadata.len() <= VIRTUAL_REPORTED_BYTES_MAX {
+        let content = read_virtual(&file)?;
+        header.set_size(content.len() as u64);
+        return builder.append_data(&mut header, &found.name, &content[..]);
+    }
+
+    if preserve == Preserve::Holes && has_holes(&mut file, &metadata)? {
+        builder.sparse(true);
+        builder.append_file(&found.name, &mut file)?;
+        // The header already lists the data ranges, so the archive is corrupt if the file has shrunk.
+        return if file.metadata()?.len() >= metadata.len() { Ok(()) } else { Err(truncated()) };
+    }
+
+    // The header fixes the length, so truncate or zero-pad a file that changes size.
+    header.set_size(metadata.len());
+    let mut content = file.take(metadata.len());
+    builder.append_data(&mut header, &found.name, (&mut content).chain(io::repeat(0)).take(metadata.len()))?;
+
+    let may_shrink = matches!(preserve, Preserve::Owners | Preserve::Holes);
+    if content.limit() == 0 || may_shrink { Ok(()) } else { Err(truncated()) }
+}
+
+/// Reads a virtual file to its end, ignoring its reported size.
+fn read_virtual(file: &File) -> io::Result<Vec<u8>> {
+    let mut content = Vec::new();
+    match file.take(VIRTUAL_BYTES_MAX + 1).read_to_end(&mut content) {
+        Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
+        _ => {}
+    }
+    if content.len() as u64 > VIRTUAL_BYTES_MAX {
+        return Err(io::Error::other(format!("a file of unknown length is larger than {VIRTUAL_BYTES_MAX} bytes")));
+    }
+    Ok(content)
+}
+
+/// Returns whether a file has a hole before its end. Always false on file systems without sparse files.
+fn has_holes(file: &mut File, metadata: &Metadata) -> io::Result<bool> {
+    let hole = rustix::fs::seek(&*file, SeekFrom::Hole(0)).unwrap_or(metadata.len());
+    file.rewind()?;
+    Ok(hole < metadata.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Unpacks an archive, which must be complete.
+    fn files(archive: &[u8]) -> Vec<(String, Vec<u8>)> {
+        let mut archive = tar::Archive::new(archive);
+        let files = archive.entries().unwrap().map(|entry| {
+            let (mut entry, mut content) = (entry.unwrap(), Vec::new());
+            entry.read_to_end(&mut content).unwrap();
+            (entry.path().unwrap().display().to_string(), content)
+        });
+        files.collect()
+    }
+
+    /// A writer that modifies a file as soon as its header is written.
+    struct Changes<F: FnMut()> {
+        archive: Vec<u8>,
+        change: F,
+    }
+
+    impl<F: FnMut()> Write for Changes<F> {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            (self.change)();
+            self.archive.write(bytes)
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn resized_files_match_their_header_length() {
+        let work = tempfile::tempdir().unwrap();
+        let [log, other] = ["log", "other"].map(|name| work.path().join(name));
+        fs::write(&other, "y").unwrap();
+        let copied = |to: u64| {
+            fs::write(&log, [b'x'; 3000]).unwrap();
+            let change = || File::options().write(true).open(&log).unwrap().set_len(to).unwrap();
+            let mut builder = Builder::new(Changes { archive: Vec::new(), change });
+            for file in [&log, &other] {
+                let name = file.file_name().unwrap();
+                assert!(pack(&mut builder, file.clone(), name.into(), true).unwrap().is_empty());
+            }
+            let mut files = files(&builder.into_inner().unwrap().archive);
+            assert_eq!(files.pop(), Some(("other".to_owned(), b"y".to_vec())), "the next entry is intact");
+            let (name, content) = files.pop().unwrap();
+            assert_eq!((name.as_str(), content.len(), files.len()), ("log", 3000, 0));
+            content
+        };
+        assert!(copied(1_000_000).iter().all(|byte| *byte == b'x'));
+        let shorter = copied(1000);
+        let (kept, lost) = shorter.split_at(1000);
+        assert!(kept.iter().all(|byte| *byte == b'x') && lost.iter().all(|byte| *byte == 0));
+    }
+
+    #[test]
+    fn virtual_files_are_packed_completely() {
+        for path in ["/proc/version", "/sys/kernel/mm/transparent_hugepage/enabled", "/proc/sys/kernel/ostype"] {
+            let Ok(expected) = fs::read(path) else { continue };
+            for keeps_holes in [false, true] {
+                let mut builder = Builder::new(Vec::new());
+                pack(&mut builder, path.into(), "a".into(), keeps_holes).unwrap();
+                assert_eq!(files(&builder.into_inner().unwrap()), [("a".to_owned(), expected.clone())], "{path}");
+            }
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! Requests that replace the features which the agents of old templates [lack](crate::Capabilities).
+
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use super::{Guest, GuestError};
+use crate::protocol::{FromAgent, ToAgent};
+use crate::sandbox::{Entry, FileOperation, FileOrder};
+
+/// The bits of a Linux file mode that give the type, and their value for a symbolic link.
+const TYPE_MASK: u32 = 0o170_000;
+const SYMLINK: u32 = 0o120_000;
+
+/// Adapts a request to write a file to an older agent, which gives even an existing file to the request's user: the request
+/// then names the file's owner. Returns any other request unchanged.
+///
+/// # Errors
+/// [`GuestError`] if the connection fails.
+pub async fn keeping_owner<S: AsyncRead + AsyncWrite>(agent: &mut Guest<S>, request: ToAgent) -> Result<ToAgent, GuestError> {
+    let mut order = match request {
+        ToAgent::File(order) if matches!(order.operation, FileOperation::Write { .. }) => order,
+        other => return Ok(other),
+    };
+
+    let has = agent.capabilities().await?;
+    if has.sandbox
+        && !has.staged_writes
+        && let Some(entry) = describe(agent, order.user.clone(), order.path.clone()).await?
+    {
+        let path = entry.path.clone();
+        // The entry of a symbolic link has the owner of the link.
+        let file = match entry.target.clone() {
+            Some(target) => describe(agent, None, target).await?,
+            None => Some(entry),
+        };
+        if let Some(file) = file.filter(|file| file.mode & TYPE_MASK != SYMLINK) {
+            order.user = Some(format!("{}:{}", file.owner, file.group));
+            order.path = path;
+        }
+    }
+    Ok(ToAgent::File(order))
+}
+
+/// Returns the request for an archive of a path. An older agent sends the holes of sparse files as zeros.
+///
+/// # Errors
+/// [`GuestError`] if the connection fails.
+pub async fn archive_request<S: AsyncRead + AsyncWrite>(agent: &mut Guest<S>, path: String) -> Result<ToAgent, GuestError> {
+    Ok(if agent.capabilities().await?.sparse_files { ToAgent::GetSparse { path } } else { ToAgent::Get { path } })
+}
+
+/// Returns Python statements that define the variables which `code` uses, for a main process that takes no `variables`.
+pub(super) fn assignments(code: &str, variables: &[(&str, &str)]) -> Vec<String> {
+    let used = variables.iter().filter(|(name, _)| code.contains(name));
+    used.map(|(name, json)| {
+        // The value is hex-encoded to prevent code injection.
+        let hex = hex::encode(json);
+        format!("globals().setdefault('{name}', __import__('json').loads(b''.fromhex('{hex}'))) and None")
+    })
+    .collect()
+}
+
+/// Returns a file's metadata, or `None` if the guest cannot describe it.
+async fn describe<S: AsyncRead + AsyncWrite>(
+    agent: &mut Guest<S>,
+    user: Option<String>,
+    path: String,
+) -> Result<Option<Entry>, GuestError> {
+    agent.sender.send(&ToAgent::File(FileOrder { user, path, operation: FileOperation::Describe })).await?;
+    match agent.receiver.receive().await {
+        Ok(FromAgent::File(entry)) => Ok(Some(entry)),
+        Ok(_) => Err(GuestError::Unexpected),
+        Err(GuestError::Failed(_)) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
