@@ -118,7 +118,7 @@ impl Gateway {
             path: request.uri().path_and_query().map_or("/", |path| path.as_str()).to_owned(),
             hops: 0,
             target: None,
-            domain: Some(domain.for_host(host)),
+            domain: domain.for_host(host),
         };
         Box::pin(dispatch(self, origin, request))
     }
@@ -153,15 +153,8 @@ struct Origin {
     hops: u8,
     /// Sandbox and port that the request is for, once they are known.
     target: Option<traffic::Target>,
-    /// The domain to use in sandbox host names for this client. `None` if the forwarding node runs an older version.
-    #[serde(default)]
-    domain: Option<String>,
-}
-
-impl Origin {
-    fn domain(&self) -> String {
-        self.domain.clone().unwrap_or_else(|| Domain::default().for_host(&self.host))
-    }
+    /// The domain to use in sandbox host names for this client.
+    domain: String,
 }
 
 /// Restores a forwarded request to the form in which its client sent it.

@@ -118,7 +118,7 @@ impl Sandbox {
     /// Describes the sandbox with its tokens, for a caller who may use it.
     pub(crate) fn with_tokens(&self, origin: &Origin) -> Value {
         let mut all = self.described();
-        all["domain"] = origin.domain().into();
+        all["domain"] = origin.domain.clone().into();
         all["envdAccessToken"] = self.access_token().into();
         let headers = self.record.terms.egress.iter().flat_map(|egress| &egress.headers);
         for (host, headers) in headers {
