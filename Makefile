@@ -1,27 +1,28 @@
 # Each target is described by its `##` comment, which `make help` prints. All targets are idempotent.
-NEXTEST_VERSION := 0.9.143
-DENY_VERSION := 0.20.2
+NEXTEST_VERSION := 0.9.155
+DENY_VERSION := 0.22.3
 SCHEMATHESIS_VERSION := 4.32.5
 # 4.18 accepts no writes for 15 s after it has started.
 SEAWEEDFS_VERSION := 4.09
-ANSIBLE_VERSION := 2.19.15
-ANSIBLE_LINT_VERSION := 26.11.0
+ANSIBLE_VERSION := 2.22.1
+ANSIBLE_LINT_VERSION := 27.1.0
 MDBOOK_VERSION := 0.5.4
-RUFF_VERSION := 0.17.8
+RUFF_VERSION := 0.17.9
 MYPY_VERSION := 2.5.0
 ACTIONLINT_VERSION := 1.7.12
 HELM_VERSION := 4.2.0
 # The Kubernetes that the chart is tested on, from conda-forge.
 KUBERNETES := kubernetes-server=1.34.3 kubernetes-node=1.34.3 kubernetes-client=1.34.3 etcd coredns
+# Harbor 0.28 to 0.32 need harbor-framework-client 0.3 or 0.11, and CI's package index has only 0.15.
 HARBOR_VERSION := 0.26.0
-# inspect-sandboxes 0.6.1 imports all its providers, and fails with newer SDKs of two of them.
-INSPECT := inspect-ai==0.3.298 inspect-sandboxes==0.6.1 daytona==0.242.0 modal==1.5.5
+# inspect-sandboxes 0.6.1 imports all its providers, and fails with daytona 2 and with modal 1.6.
+INSPECT := inspect-ai==0.3.299 inspect-sandboxes==0.6.1 daytona==0.245.0 modal==1.5.5
 # The pinned SDKs that the gateway is tested with; `make soak` also runs the newest.
-SDKS_PYTHON := e2b==2.45.1 e2b-code-interpreter==2.9.1 mcp==2.4.1 pytest==9.2.0
-SDKS_NODE := e2b@2.52.0 @e2b/code-interpreter@2.8.0
-# The clients that `farfork docker` is tested with, from conda-forge and PyPI. Its Compose 5 has no version, which Inspect needs.
-DOCKER_PROGRAMS := docker-cli=29.5.2 docker-compose=2.40.1
-DOCKER_PYTHON := docker==7.2.0 mini-swe-agent==2.4.6 testcontainers==4.15.0
+SDKS_PYTHON := e2b==2.68.1 e2b-code-interpreter==2.11.16 mcp==2.4.1 pytest==9.2.0
+SDKS_NODE := e2b@2.68.0 @e2b/code-interpreter@2.9.1
+# The clients that `farfork docker` is tested with, from conda-forge and PyPI.
+DOCKER_PROGRAMS := docker-cli=29.5.2 docker-compose=5.5.1
+DOCKER_PYTHON := docker==7.2.0 mini-swe-agent==3.1.0 testcontainers==4.16.0
 # SWE-ReX comes first. It imports aiohttp without depending on it.
 SWE := swe-rex==1.4.0 aiohttp swebench==5.0.2
 # typescript-7 is the compiler. openapi-typescript and typescript-eslint import `typescript`, and need 5.x and less than 6.1.

@@ -41,6 +41,20 @@ inSandbox('commands and terminals', async (box) => {
   assert.match(seen, /30 101/)
 })
 
+inSandbox('streamed input arrives before its stream ends', async (box) => {
+  let seen = ''
+  const cat = await box.commands.run('cat', { background: true, stdin: true, onStdout: (text) => void (seen += text) })
+  const input = box.commands.streamInput(cat.pid)
+
+  await input.send('one')
+  await eventually(() => seen === 'one')
+  await input.send(' two')
+  await input.close()
+
+  await box.commands.closeStdin(cat.pid)
+  assert.equal((await cat.wait()).stdout, 'one two')
+})
+
 inSandbox('files, watch and signed URLs', async (box) => {
   const events = []
   await box.files.makeDir('d')

@@ -18,6 +18,7 @@ from e2b import (
     NotFoundException,
     PtySize,
     Sandbox,
+    SandboxNotRunningException,
     TimeoutException,
 )
 
@@ -75,6 +76,26 @@ def test_output_streams_and_any_client_can_write_stdin(box: Sandbox) -> None:
     other.close_stdin(first.pid)
     assert again.wait().stdout == "3000000\n"
     assert not other.kill(first.pid)
+
+
+def test_input_streams_to_a_command_in_another_shell(box: Sandbox) -> None:
+    counter = box.commands.run("echo $0; wc -c", background=True, stdin=True, shell=["/bin/sh", "-c"])
+    box.commands.stream_input(counter.pid, ["x" * 100_000, b"\0", "ü"])
+    box.commands.close_stdin(counter.pid)
+    assert counter.wait().stdout == "/bin/sh\n100003\n"
+
+    with pytest.raises(NotFoundException):
+        box.commands.stream_input(counter.pid, ["late"])
+
+
+def test_command_of_a_killed_sandbox_reports_it(box: Sandbox) -> None:
+    sleeper = box.commands.run("sleep 600", background=True, timeout=0)
+    box.kill()
+
+    with pytest.raises(SandboxNotRunningException):
+        sleeper.wait()
+    with pytest.raises(SandboxNotRunningException):
+        box.commands.run("true")
 
 
 def test_background_process_can_print_after_its_command_exits(box: Sandbox) -> None:

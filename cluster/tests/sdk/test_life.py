@@ -10,7 +10,18 @@ from typing import Any
 
 import pytest
 from conftest import GATEWAYS, eventually, http
-from e2b import BuildException, NotFoundException, Sandbox, SandboxException, SandboxQuery, SandboxState, Template
+from e2b import (
+    BuildException,
+    NotFoundException,
+    Sandbox,
+    SandboxException,
+    SandboxQuery,
+    SandboxState,
+    Secret,
+    SecretException,
+    Template,
+    TemplateException,
+)
 
 
 def farfork(*words: str) -> Any:
@@ -64,13 +75,13 @@ def test_programs_continue_in_forks(box: Sandbox) -> None:
 def test_clients_follow_a_move(box: Sandbox) -> None:
     pid = counter(box)
     for node in "node-0", "node-1", "node-0":
-        farfork("move", box.sandbox_id, "--to", node)
+        farfork("move", box.sandbox_id, "--on", node)
         assert box.commands.run("echo here").stdout == "here\n"
     assert adds(box, pid, 2) == 42
 
 
 def test_a_drain_moves_sandboxes(box: Sandbox) -> None:
-    pid, drained = counter(box), farfork("move", box.sandbox_id, "--to", "node-1")["node"]
+    pid, drained = counter(box), farfork("move", box.sandbox_id, "--on", "node-1")["node"]
     farfork("node", "drain", "node-1")
     try:
         eventually(lambda: {machine["node"] == drained for machine in farfork("ls")["machines"]} == {False})
@@ -90,6 +101,42 @@ def test_builds_wait_for_their_quota() -> None:
             assert all(threads.map(build, ["first", "second"]))
     finally:
         farfork("quota", "rm", "default")
+
+
+def test_a_template_is_deleted_with_all_its_tagged_builds() -> None:
+    def build(name: str) -> str:
+        return Template.build(Template().from_base_image().set_envs({"NAME": name}), name).build_id
+
+    builds = {tag: build(f"tool:{tag}") for tag in ("v1", "v2", "v3")}
+    assert Template.get_info("tool").build_count == 3
+    assert "tool" in [name for info in Template.list().next_items() for name in info.names]
+    assert [one.build_id for one in Template.list_builds("tool", tags=["v2"]).next_items()] == [builds["v2"]]
+
+    assert Template.delete("tool:v3")
+    assert [one.tag for one in Template.get_tags("tool")] == ["v1", "v2"]
+
+    assert Template.delete("tool")
+    assert not Template.exists("tool:v1") and not Template.exists("tool:v2")
+    assert not Template.delete("tool")
+
+
+def test_deleting_a_template_that_no_sdk_has_made_is_refused() -> None:
+    with pytest.raises(TemplateException, match="was not made by an SDK"):
+        Template.delete("base")
+    assert Template.exists("base")
+
+
+def test_secrets_have_a_placeholder() -> None:
+    created = Secret.create("llm-key", "value")
+    try:
+        for info in created, Secret.get_info("llm-key"), *Secret.list().next_items():
+            assert Secret.fill(info) == info.placeholder == "${e2b.secrets.llm-key}"
+    finally:
+        Secret.destroy("llm-key")
+
+    with pytest.raises(SecretException, match="does not support secrets with a randomized placeholder"):
+        Secret.create("hidden", "value", randomized_placeholder=True)
+    assert not Secret.exists("hidden")
 
 
 def test_programs_and_files_survive_pauses(box: Sandbox) -> None:

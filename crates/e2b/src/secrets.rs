@@ -21,25 +21,32 @@ use crate::sandbox::date;
 use crate::{Gateway, Refusal};
 
 #[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub(crate) struct New {
     #[serde(default)]
     name: String,
     value: Secret,
     metadata: Option<BTreeMap<String, String>>,
+    randomized_placeholder: Option<bool>,
 }
 
 pub(crate) async fn create(
     State(gateway): State<Arc<Gateway>>,
     Extension(caller): Extension<Caller>,
-    JsonBody(New { name, value, metadata }): JsonBody<New>,
+    JsonBody(New { name, value, metadata, randomized_placeholder }): JsonBody<New>,
 ) -> Result<(StatusCode, Json<Value>), Refusal> {
     check_level(&caller, Level::Admin)?;
+    // Such a secret must not resolve through its name, which every secret of farfork does.
+    if randomized_placeholder == Some(true) {
+        return Err(Refusal::unsupported("secrets with a randomized placeholder"));
+    }
     if name.contains('/') {
         return Err(Refusal::bad("the name of a secret cannot contain a slash"));
     }
     if own(&gateway, &caller).await?.iter().any(|secret| secret.name == name) {
         return Err(Refusal::new(StatusCode::CONFLICT, format!("secret {name} already exists")));
     }
+
     let metadata = metadata.unwrap_or_default();
     let request = SecretRequest { value, hosts: Vec::new(), header: None, prefix: None, allow_http: false, metadata };
     Ok((StatusCode::CREATED, Json(describe(&gateway.services.secrets.set_secret(&caller, &name, request).await?))))
@@ -107,6 +114,8 @@ fn describe(secret: &SecretInfo) -> Value {
     json!({
         "secretID": secret.id,
         "name": secret.name,
+        "placeholder": format!("${{e2b.secrets.{}}}", secret.name),
+        "randomizedPlaceholder": false,
         "currentVersion": secret.version,
         "metadata": secret.metadata,
         "createdAt": date(secret.created_unix_ms),

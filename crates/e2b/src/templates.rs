@@ -25,7 +25,7 @@ const TAGS_MAX: usize = 64;
 
 /// Converts an SDK's template name to farfork's: `app:v2` becomes `app.v2`.
 pub(crate) fn name_of(caller: &Caller, given: &str) -> Result<FullName, Refusal> {
-    Ok(caller.name(&match given.strip_suffix(":default").unwrap_or(given) {
+    Ok(caller.name(&match given.trim_suffix(":default") {
         "base" => "sandbox".to_owned(),
         "code-interpreter-v1" => "code-interpreter".to_owned(),
         other => other.to_ascii_lowercase().replace(':', "."),
@@ -138,16 +138,35 @@ pub(crate) async fn show(
     Ok(Json(json!({ "templateID": given, "public": false })))
 }
 
-/// Removes a build or snapshot that an SDK has made, with all of its tags.
+/// Removes a template, a build or a snapshot that an SDK has made, with all of its tags.
 pub(crate) async fn remove(
     State(gateway): State<Arc<Gateway>>,
     Extension(caller): Extension<Caller>,
     Path(given): Path<String>,
 ) -> Result<StatusCode, Refusal> {
     check_level(&caller, Level::Admin)?;
-    let (FullName { tenant, .. }, digest) = resolve(&gateway, &caller, &given).await?;
-    if !gateway.services.tags.remove_build(&caller, &tenant, digest).await? {
-        return Err(Refusal::bad(format!("{given} was not made by an SDK: `farfork template rm` removes it")));
+
+    for build in builds_to_remove(&gateway, &caller, &given).await? {
+        let (FullName { tenant, .. }, digest) = resolve(&gateway, &caller, &build).await?;
+        if !gateway.services.tags.remove_build(&caller, &tenant, digest).await? {
+            return Err(Refusal::bad(format!("{given} was not made by an SDK: `farfork template rm` removes it")));
+        }
     }
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Expands a template's plain name to `NAME:BUILD_ID` for each of its tagged builds. Any other name means one build.
+async fn builds_to_remove(gateway: &Gateway, caller: &Caller, given: &str) -> Result<Vec<String>, Refusal> {
+    // A dot marks a tag or a generated name, in the form in which the cluster stores them.
+    if given.contains([':', '.']) {
+        return Ok(vec![given.to_owned()]);
+    }
+    let Some(mut template) = gateway.services.tags.tagged_template(name_of(caller, given)?).await? else {
+        return Ok(vec![given.to_owned()]);
+    };
+
+    // Only the default build can have been made without an SDK. It comes first, so that a refusal removes nothing.
+    let default = template.default_build().map(|build| build.id);
+    template.builds.sort_by_key(|build| Some(build.id) != default);
+    Ok(template.builds.iter().map(|build| format!("{given}:{}", build.id)).collect())
 }
