@@ -28,9 +28,13 @@
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Install
-      ansible.builtin.import_role: {name: farfork, tasks_from: install}
+    - name: Install on hosts that lack farfork
       when: not farfork_is_member or farfork_host.version == '' # upgrade.yml handles existing installations
+      block:
+        - name: Copy the packages
+          ansible.builtin.import_role: {name: farfork, tasks_from: copy}
+        - name: Install
+          ansible.builtin.import_role: {name: farfork, tasks_from: install}
     - name: Configure
       ansible.builtin.import_role: {name: farfork, tasks_from: settings}
     - name: Create the cluster

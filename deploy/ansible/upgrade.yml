@@ -1,7 +1,7 @@
 ---
 # Installs newer packages while the nodes keep running, then restarts one node at a time. Each node is drained first, and must be up
 # again before the next one restarts. Also applies changed inventory settings. Hosts that are not nodes yet are left to site.yml.
-#   -e at_once=true   restart all nodes at once, which can kill their machines, for versions whose changelog requires it
+#   -e at_once=true   stop all nodes, install the packages, and start the nodes again. Packages of another log format need this
 - name: Check all hosts before changing anything
   hosts: farfork
   become: true
@@ -22,11 +22,32 @@
         fail_msg: "none of these hosts is a voter of a cluster: create one with site.yml"
         quiet: true
       run_once: true
+
+- name: Check the cluster before changing anything
+  hosts: farfork_first:farfork_last
+  become: true
+  gather_facts: false
+  any_errors_fatal: true
+  tasks:
+    - name: Compare the log formats
+      ansible.builtin.import_role: {name: farfork, tasks_from: log_format}
     - name: Check that every node is running
       ansible.builtin.assert:
-        that: "farfork_host.runs or 'name' not in farfork_host.place or at_once | default(false) | bool"
-        fail_msg: "the node on {{ inventory_hostname }} is not running: start it with site.yml"
+        that: farfork_host.runs or at_once | default(false) | bool
+        fail_msg: >-
+          the node on {{ inventory_hostname }} is not running: start it with site.yml,
+          or add -e at_once=true to finish an interrupted upgrade of all nodes at once
         quiet: true
+
+- name: Upgrade all nodes at once
+  hosts: farfork_first:farfork_last
+  become: true
+  gather_facts: false
+  any_errors_fatal: true
+  tasks:
+    - name: Upgrade
+      ansible.builtin.include_role: {name: farfork, tasks_from: upgrade_at_once}
+      when: at_once | default(false) | bool
 
 - name: Install while the nodes keep running
   hosts: farfork_first:farfork_last
@@ -34,25 +55,19 @@
   gather_facts: false
   any_errors_fatal: true
   tasks:
-    - name: Check that all nodes are up
-      ansible.builtin.import_role: {name: farfork, tasks_from: all_up}
+    - name: Prepare the restarts
       when: not at_once | default(false) | bool
-    - name: Install
-      ansible.builtin.import_role: {name: farfork, tasks_from: install}
-    - name: Configure
-      ansible.builtin.import_role: {name: farfork, tasks_from: settings}
-    - name: Check whether the node needs a restart
-      ansible.builtin.import_role: {name: farfork, tasks_from: outdated}
-
-- name: Restart all at once
-  hosts: farfork_first:farfork_last
-  become: true
-  gather_facts: false
-  any_errors_fatal: true
-  tasks:
-    - name: Restart
-      ansible.builtin.include_role: {name: farfork, tasks_from: restart_at_once}
-      when: farfork_outdated and at_once | default(false) | bool
+      block:
+        - name: Check that all nodes are up
+          ansible.builtin.import_role: {name: farfork, tasks_from: all_up}
+        - name: Copy the packages
+          ansible.builtin.import_role: {name: farfork, tasks_from: copy}
+        - name: Install
+          ansible.builtin.import_role: {name: farfork, tasks_from: install}
+        - name: Configure
+          ansible.builtin.import_role: {name: farfork, tasks_from: settings}
+        - name: Check whether the node needs a restart
+          ansible.builtin.import_role: {name: farfork, tasks_from: outdated}
 
 - name: Restart one by one
   hosts: farfork_first:farfork_last
@@ -63,4 +78,4 @@
   tasks:
     - name: Restart
       ansible.builtin.include_role: {name: farfork, tasks_from: restart}
-      when: farfork_outdated and not at_once | default(false) | bool
+      when: not at_once | default(false) | bool and farfork_outdated

@@ -83,6 +83,7 @@ impl PlaybookRun {
 
     pub(super) fn assert_ok(self) -> Self {
         assert!(self.is_success, "{}", self.log);
+        assert!(!self.log.contains("[DEPRECATION WARNING]"), "{}", self.log);
         self
     }
 

@@ -1,5 +1,6 @@
 //! The life of a cluster: installation, upgrades, the loss of its majority, and its restore into another cluster.
 
+use control::state::format::NEWEST;
 use serde_json::Value;
 
 use super::lab;
@@ -20,7 +21,7 @@ fn cluster_is_installed_upgraded_under_load_resized_and_restored() {
         assert!(again.changed().len() == 4 && again.changed().values().all(|count| *count == 0), "{}", again.log);
 
         let node = lab.host("node-1");
-        node.sh("farfork template build base --rootfs base --memory 64MiB");
+        node.sh("farfork template build base --rootfs base --ram 64MiB");
         let command = format!("farfork run base -n {TASKS} --max-parallel 8 --detach -- sh -c 'sleep 1; echo {{index}}'");
         let job = node.sh(&command).trim().to_owned();
         let sandbox = node.sh("farfork fork base --on node-2 --output json");
@@ -90,19 +91,43 @@ fn cluster_is_installed_upgraded_under_load_resized_and_restored() {
 }
 
 #[test]
-fn upgrade_pauses_and_resumes_a_machine_that_cannot_move() {
-    lab::inside("deploy::story::upgrade_pauses_and_resumes_a_machine_that_cannot_move", |lab| {
+fn upgrades_of_a_single_node_keep_its_machine() {
+    lab::inside("deploy::story::upgrades_of_a_single_node_keep_its_machine", |lab| {
         lab.start(&[("node-1", "bookworm")]);
-        let (hosts, node) = ([("node-1", true)], lab.host("node-1"));
-        play(lab, &inventory(lab, &packages(lab, 1), &hosts), "site", &[]).assert_ok();
-        node.sh("farfork template build base --rootfs base --memory 64MiB");
+        let hosts = [("node-1", true)];
+        let node = lab.host("node-1");
+        let killing = r#"{"farfork_flags": "--cpu soft --on-stop kill"}"#;
+        play(lab, &inventory(lab, &packages(lab, 1), &hosts), "site", &["-e", killing]).assert_ok();
+
+        node.sh("farfork template build base --rootfs base --ram 64MiB");
         let sandbox = node.json("fork base")["children"][0]["id"].as_str().unwrap().to_owned();
         node.sh(&format!("farfork exec {sandbox} -- sh -c 'echo kept >/dev/shm/note'"));
+        let note = || node.sh(&format!("farfork exec {sandbox} -- cat /dev/shm/note"));
         let process = || node.sh("systemctl show --property MainPID --value farfork");
-        let before = process();
-        play(lab, &inventory(lab, &packages(lab, 2), &hosts), "upgrade", &["-e", "farfork_drain_seconds=60"]).assert_ok();
-        assert_ne!(process(), before, "the node was not restarted");
-        assert_eq!(node.sh(&format!("farfork exec {sandbox} -- cat /dev/shm/note")), "kept\n");
+        let version = || node.sh("dpkg-query --show --showformat '${Version}' farfork");
+
+        // All packages of this build have one log format, so override the number that the playbook has read from them.
+        let listed = inventory(lab, &packages(lab, 2), &hosts);
+        let next_format = format!("farfork_new_format={}", NEWEST + 1);
+        let first_process = process();
+        let refused = play(lab, &listed, "upgrade", &["-e", &next_format]);
+        refused.refused(&format!("the nodes have log format {NEWEST}, and the packages have log format {}", NEWEST + 1));
+        refused.refused("-e at_once=true");
+        play(lab, &listed, "upgrade", &["-e", &next_format, "-e", "at_once=true", "--check"]).assert_ok();
+        assert_eq!(version(), "0.1.0~1");
+        assert_eq!(process(), first_process);
+
+        // This node kills its machines when it stops, so the playbook must pause them.
+        play(lab, &listed, "upgrade", &["-e", &next_format, "-e", "at_once=true"]).assert_ok();
+        let second_process = process();
+        assert_eq!(version(), "0.1.0~2");
+        assert_ne!(second_process, first_process, "the node was not restarted");
+        assert_eq!(note(), "kept\n");
+
+        // A changed setting restarts the nodes one at a time. The machine has no other node to move to, so it is paused.
+        play(lab, &listed, "upgrade", &["-e", r#"{"farfork_labels": {"zone": "a"}}"#]).assert_ok();
+        assert_ne!(process(), second_process, "the node was not restarted");
+        assert_eq!(note(), "kept\n");
     });
 }
 

@@ -4,6 +4,17 @@
   delegate_to: "{{ farfork_voter }}"
   changed_when: true
 
+- name: Wait for the machines to move
+  ansible.builtin.command: farfork node ls --output json
+  register: farfork_nodes
+  until: farfork_nodes.rc == 0 and (farfork_is_empty or farfork_rows | length == 1)
+  retries: "{{ [farfork_move_seconds | int // 2, 1] | max }}"
+  delay: 2
+  changed_when: false
+  failed_when: false
+  when: farfork_will_restart | default(false)
+
+# The drain waits for a machine that cannot be paused either.
 - name: Pause the machines that cannot move
   ansible.builtin.include_tasks: pause.yml
   when: farfork_will_restart | default(false)

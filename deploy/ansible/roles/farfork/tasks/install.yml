@@ -1,13 +1,5 @@
 ---
-- name: Copy the packages
-  ansible.builtin.copy:
-    src: "{{ item }}"
-    dest: /var/cache/{{ item | basename | regex_replace('[_-][0-9].*[.]', '.') }}
-    mode: "0644"
-  loop: "{{ farfork_files }}"
-  loop_control:
-    label: "{{ item | basename }}"
-
+# Installs the packages that copy.yml has put on the host.
 - name: Install the packages with apt
   ansible.builtin.apt:
     deb: /var/cache/{{ item }}.deb
@@ -35,5 +27,5 @@
     fail_msg: "{{ inventory_hostname }} cannot run machines: {{ lacks | default(farfork_doctor.stderr, true) }}"
     quiet: true
   vars:
-    items: "{{ (farfork_doctor.stdout | default('{}', true) | from_json)['items'] | default([]) | selectattr('status', 'equalto', 'fail') }}"
+    items: "{{ (farfork_doctor.stdout | default('{}', true) | from_json).get('items', []) | selectattr('status', 'equalto', 'fail') }}"
     lacks: "{{ items | map(attribute='found') | zip(items | map(attribute='remedy')) | map('join', ': ') | join('; ') }}"

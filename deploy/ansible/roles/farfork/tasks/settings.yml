@@ -11,7 +11,7 @@
       - --listen {{ farfork_wildcard }}:{{ farfork_port }}
       - --advertise {{ farfork_endpoint }}
       - "{{ '--https ' ~ farfork_wildcard ~ ':' ~ farfork_https_port if farfork_https_port else '' }}"
-      - "{{ farfork_labels | dictsort | map('join', '=') | map('regex_replace', '^', '--label ') | join(' ') }}"
+      - "{{ farfork_labels | dictsort | map('join', '=') | map('regex_replace', '^', '--node-label ') | join(' ') }}"
       - "{{ '--store-limit ' ~ farfork_store_limit if farfork_store_limit else '' }}"
       - "{{ '--store-bucket ' ~ farfork_store_bucket if farfork_store_bucket else '' }}"
       - "{{ farfork_template_keys | map('regex_replace', '^', '--template-key ') | join(' ') }}"

@@ -26,8 +26,8 @@ farfork_row: "{{ farfork_rows | selectattr('name', 'equalto', inventory_hostname
 farfork_is_heard: "{{ farfork_row.life | default('') == 'up' and farfork_row.votes == farfork_has_vote }}"
 # A cluster's only node keeps its images, because no other node can take them.
 farfork_is_empty: >-
-  {{ farfork_row != {} and farfork_row.in_use.machines | default(farfork_row.taken.machines) == 0
-  and farfork_row.moves | default(0) == 0 and (farfork_row.images == 0 or farfork_rows | length == 1) }}
+  {{ farfork_row != {} and farfork_row.in_use.machines == 0
+  and farfork_row.moves == 0 and (farfork_row.images == 0 or farfork_rows | length == 1) }}
 
 # Resolve a relative path against the directory in which the playbook was started.
 farfork_backup: "{{ [lookup('ansible.builtin.env', 'PWD'), backup] | path_join }}"
