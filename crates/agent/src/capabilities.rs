@@ -2,7 +2,7 @@
 //! every revision. Only this module knows the numbers.
 //!
 //! The requests that replace a missing feature are in `client::old_agents`, and for the node's blocking client in
-//! `node::guest::old_agents`.
+//! `node::service::old_agents`.
 
 /// The features that an agent has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -38,15 +38,11 @@ pub struct Services {
 #[derive(Clone, Default)]
 pub(crate) struct Cancellation(Arc<AtomicBool>);
 
-pub(crate) struct CancelOnDrop(pub(crate) Cancellation);
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.0.0.store(true, Ordering::Relaxed);
-    }
-}
-
 impl Cancellation {
+    pub(crate) fn cancel(self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
     pub(crate) fn check(&self) -> Result<(), OperationError> {
         let cancelled = || OperationError::new(ErrorCode::Refused, "the backup was cancelled", "repeat it");
         if self.0.load(Ordering::Relaxed) { Err(cancelled()) } else { Ok(()) }

@@ -1,5 +1,6 @@
 //! Backups as a service of a node.
 
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use tokio::sync::Mutex;
 use types::Tenant;
 use uuid::Uuid;
 
-use crate::context::{CancelOnDrop, Cancellation, Services, blocking};
+use crate::context::{Cancellation, Services, blocking};
 use crate::create::Creation;
 use crate::manifest::Gap;
 use crate::plan::Planner;
@@ -84,8 +85,12 @@ impl Backups {
         }
         let (member, store) = self.check_node(caller).await?;
         let passphrase = passphrase(&member, &request.to)?;
-        let (this, runtime, cancel) = (Arc::clone(self), Handle::current(), CancelOnDrop(Cancellation::default()));
-        let (turn, cancellation) = (Arc::clone(&self.creating).lock_owned().await, cancel.0.clone());
+        let this = Arc::clone(self);
+        let runtime = Handle::current();
+        let cancellation = Cancellation::default();
+        let _cancel_on_drop = DropGuard::new(cancellation.clone(), Cancellation::cancel);
+
+        let turn = Arc::clone(&self.creating).lock_owned().await;
         let creating = tokio::task::spawn_blocking(move || {
             let _turn = turn;
             Creation { services: &this.services, member: &member, store: &store, runtime, cancellation }

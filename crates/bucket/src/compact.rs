@@ -154,7 +154,6 @@ impl Compaction<'_> {
             tracing::debug!(%error, path = %path.display(), "cannot punch holes into a pack");
         }
 
-        // Earlier releases know garbage lists, but no marks.
         self.announce(garbage)?;
         Ok(punched.ok())
     }

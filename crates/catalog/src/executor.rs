@@ -9,6 +9,7 @@
 //! The empty entry settles every earlier proposal: that is now either committed or lost for good.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -56,15 +57,6 @@ pub enum Sweep {
     Known,
     /// It also deletes the files that the cluster does not know.
     Unknown,
-}
-
-/// Marks a copy as being trimmed, until it is dropped.
-struct Trimming<'a>(&'a Executor, &'a FullName);
-
-impl Drop for Trimming<'_> {
-    fn drop(&mut self) {
-        self.0.trimming.lock().remove(self.1);
-    }
 }
 
 impl Executor {
@@ -366,7 +358,7 @@ impl Executor {
         if !self.trimming.lock().insert(image.name.clone()) {
             return Ok(false);
         }
-        let _trimming = Trimming(self, &image.name);
+        let _trimming = DropGuard::new(&image.name, |name| _ = self.trimming.lock().remove(name));
         for keeper in keepers {
             if !self.peers.confirm_copy(keeper, image.clone()).await? {
                 return Ok(false);

@@ -411,6 +411,8 @@ impl IdentityError {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn node() -> NodeId {
@@ -436,7 +438,7 @@ mod tests {
     fn mismatched_key_is_rejected() {
         let [one, other] = [(); 2].map(|()| Identity::generate(node(), Role::Voter).unwrap());
         let mixed = Identity::from_pem(one.certificate_pem().as_bytes(), other.key_pem().as_bytes());
-        assert!(matches!(mixed, Err(IdentityError::Key { .. })), "{mixed:?}");
+        assert_matches!(mixed, Err(IdentityError::Key { .. }));
     }
 
     #[test]

@@ -35,7 +35,7 @@ pub(crate) struct Saved {
     pub(crate) history: History,
 }
 
-/// The JSON of a checkpoint in the log. Older versions read it as a [`History`], and ignore the record.
+/// The JSON of a checkpoint in the log.
 #[derive(Serialize)]
 struct Encoded<'a> {
     #[serde(flatten)]

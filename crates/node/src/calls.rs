@@ -4,6 +4,7 @@
 //! A call that has started runs to completion even if its client disconnects. A client that disconnects during a fork finds its
 //! machines with `farfork ls`, and no machine ever runs unregistered.
 
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -38,7 +39,13 @@ impl Calls {
         &self,
         work: impl FnOnce() -> Result<T, NodeError> + Send + 'static,
     ) -> Result<T, NodeError> {
-        let waiting = Waiting::enter(&self.queued, self.queued_max)?;
+        let queued = self.queued.fetch_add(1, Ordering::Relaxed);
+        // The slot in the queue is also released if the client disconnects while it waits.
+        let waiting = DropGuard::new(&self.queued, |queued| _ = queued.fetch_sub(1, Ordering::Relaxed));
+        if queued >= self.queued_max {
+            return Err(NodeError::Busy { queued });
+        }
+
         let permit = Arc::clone(&self.permits).acquire_owned().await.map_err(|_| NodeError::Stopping)?;
         drop(waiting);
 
@@ -61,23 +68,6 @@ impl Calls {
             }
         };
         tokio::time::timeout(deadline, all_ended).await.is_ok()
-    }
-}
-
-/// A slot in the queue. Released on drop, which includes a client disconnecting while it waits.
-struct Waiting<'a>(&'a AtomicUsize);
-
-impl<'a> Waiting<'a> {
-    fn enter(queued: &'a AtomicUsize, max: usize) -> Result<Self, NodeError> {
-        let before = queued.fetch_add(1, Ordering::Relaxed);
-        let place = Self(queued);
-        if before < max { Ok(place) } else { Err(NodeError::Busy { queued: before }) }
-    }
-}
-
-impl Drop for Waiting<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

@@ -57,7 +57,7 @@ pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
         ),
         ("firewall", "iptables", b"*filter\n:FORWARD DROP [0:0]\n:A - [0:0]\n-A FORWARD -j A\n-A A ! -i ff+ -s 10.0.0.0/8 -m conntrack --ctstate NEW -g A\nCOMMIT\n".to_vec()),
         ("firewall", "nftables", br#"[{"chain":{"name":"a","type":"filter","hook":"forward","policy":"drop"}},{"rule":{"chain":"a","expr":[{"match":{"op":"==","left":{"meta":{"key":"iifname"}},"right":"ff*"}},{"jump":{"target":"a"}}]}}]"#.to_vec()),
-        ("about_image", "pattern", About { pattern_pages: Some(4096), sends_patches: true, ..About::default() }.encode()),
+        ("about_image", "pattern", About { pattern_pages: Some(4096), ..About::default() }.encode()),
         ("about_image", "none", About::default().encode()),
         ("from_agent", "conversation", frames.concat()),
     ]

@@ -4,6 +4,7 @@
 //! are not rewritten stays in the index, where it serves as a cache.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -50,15 +51,6 @@ type Marks = HashMap<Key, bool>;
 /// Images by digest, each with one of its names.
 type Images = HashMap<Digest, Option<String>>;
 
-/// Ends the recording of new claims, also after an error.
-struct Recording<'a>(&'a TenantStore);
-
-impl Drop for Recording<'_> {
-    fn drop(&mut self) {
-        self.0.blobs.index.lock().newly_claimed = None;
-    }
-}
-
 impl TenantStore {
     pub(crate) fn collect(&self, effort: Effort) -> Result<Collected, StoreError> {
         let _one_at_a_time = self.collecting.lock();
@@ -68,7 +60,9 @@ impl TenantStore {
 
     fn mark_and_sweep(&self, effort: Effort) -> Result<Collected, StoreError> {
         self.blobs.seal()?;
-        let recording = Recording(self);
+
+        // Ends the recording of new claims, also after an error.
+        let recording = DropGuard::new(&self.blobs.index, |index| index.lock().newly_claimed = None);
         let (images, claims) = self.roots(|index| index.newly_claimed = Some(HashSet::new()))?;
         self.heads.prune();
         self.pages.prune();

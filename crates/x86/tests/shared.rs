@@ -2,6 +2,7 @@
 
 mod machine;
 
+use std::assert_matches;
 use std::collections::HashMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -26,7 +27,7 @@ fn run_with_log(machine: &mut Machine) -> (u64, Vec<LoggedBlock>) {
     let log = memfd(BlockLog::FILE_LEN);
     machine.cpu.log_blocks(BlockLog::map(&log).unwrap().into());
     let exit = machine.cpu.run();
-    assert!(matches!(exit, Exit::WritePort { port: 0x10, .. }), "{exit:?}");
+    assert_matches!(exit, Exit::WritePort { port: 0x10, .. });
     (machine.cpu.state().general[0], LoggedBlock::parse(&content(&log)).collect())
 }
 

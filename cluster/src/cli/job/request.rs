@@ -8,7 +8,7 @@ use super::error::JobError;
 use super::spec::{InputsFrom, Spec};
 use super::{checks, inputs, pack};
 use crate::cli::error::CliError;
-use api::wire::{Egress, JobRequest};
+use api::wire::JobRequest;
 
 impl Spec {
     /// Builds the request, including the contents of all input and uploaded files. The request always has an idempotency key,
@@ -24,7 +24,7 @@ impl Spec {
             .inputs
             .ok_or_else(|| missing("inputs", "no tasks are given: add -n, --inputs, --input, --range, --jsonl or --csv"))?;
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let (network, egress) = (self.network.unwrap_or(false), egress(self.allow, self.deny));
+        let (network, egress) = (self.network.unwrap_or(false), crate::cli::lifetime::egress(self.allow, self.deny));
         if egress.is_some() && !network {
             return Err(missing("network", "--allow and --deny need --network").into());
         }
@@ -66,12 +66,4 @@ impl Spec {
         }
         Ok(request)
     }
-}
-
-/// As with `farfork fork`, an allow list without a deny list denies everything else.
-fn egress(allow: Vec<String>, mut deny: Vec<String>) -> Option<Egress> {
-    if deny.is_empty() && !allow.is_empty() {
-        deny.push(Egress::ALL.to_owned());
-    }
-    (!deny.is_empty()).then_some(Egress { allow, deny, ..Egress::default() })
 }

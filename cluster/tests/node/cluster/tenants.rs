@@ -1,5 +1,6 @@
 //! Quotas, usage and events in a cluster of three nodes that two tenants share.
 
+use std::assert_matches;
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 use std::time::Instant;
@@ -151,7 +152,7 @@ fn quotas_hold_under_a_hundred_concurrent_forks_at_three_nodes() {
         .iter()
         .scan(5, |sum, kind| Some(*sum + change(kind)).inspect(|new| *sum = *new))
         .max();
-    assert!(matches!(peak, Some(6 | 7)), "{peak:?}");
+    assert_matches!(peak, Some(6 | 7));
     node.json(&["quota", "set", "a", "--ram", "1MiB"]);
     let said = ann.cli(&["run", "warm", "-n", "1", "--retries", "0", "--", "true"]);
     assert!(said.code == Some(5) && said.out.contains("`memory_bytes`"), "{said:?}");

@@ -1,5 +1,6 @@
 //! Handling of nodes with an incompatible protocol version.
 
+use std::assert_matches;
 use std::fs;
 use std::process::Command;
 use std::time::Duration;
@@ -97,7 +98,7 @@ fn member_with_another_protocol_is_rejected_without_harm() {
         let later = [&alpn[..alpn.len() - 1], b"2"].concat();
         let refused = ask(later);
         let Err(NoResponse::NotSent(error)) = refused else { panic!("{refused:?}") };
-        assert!(matches!(error, LinkError::OtherProtocol { .. }), "{error:?}");
+        assert_matches!(error, LinkError::OtherProtocol { .. });
         assert!(error.to_string().contains("does not support") && error.remedy().contains("same version"), "{error}");
     }
     // With the current version even a garbage request gets a response.

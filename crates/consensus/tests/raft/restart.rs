@@ -1,5 +1,6 @@
 //! Restart and failure of a leader.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -68,6 +69,6 @@ async fn proposal_to_a_leader_that_stops_has_an_unknown_outcome() {
     let consensus = Consensus::start(Member::from(1).0, disk, Arc::new(StoppedLeader), Timing::default()).await.unwrap();
     consensus.seed(vec!["127.0.0.1:7117".to_owned()]);
     let proposed = consensus.propose(None, Command::Note, Duration::from_secs(3)).await;
-    assert!(matches!(proposed, Err(ConsensusError::Unknown { .. })), "{proposed:?}");
+    assert_matches!(proposed, Err(ConsensusError::Unknown { .. }));
     assert!(matches!(consensus.read(Duration::from_secs(3)).await, Err(ConsensusError::NoQuorum { .. })));
 }

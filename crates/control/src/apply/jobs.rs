@@ -23,7 +23,7 @@ pub const TOTAL_TASKS_MAX: u64 = 4_000_000;
 
 impl From<Reason> for Outcome {
     fn from(reason: Reason) -> Self {
-        // Older nodes cannot decode `CpuUnsupported` in a log entry, so record `KvmInternal` instead.
+        // Log format 7 records `CpuUnsupported` as `KvmInternal`, and a replay must reach the same state.
         Self::Failed(if reason == Reason::CpuUnsupported { Reason::KvmInternal } else { reason })
     }
 }

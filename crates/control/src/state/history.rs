@@ -16,7 +16,7 @@ const CLAIMS_MAX: usize = 20_000;
 /// Maximum number of checkpoints of a tenant, including the states of branches and merges.
 pub(crate) const CHECKPOINTS_MAX: usize = 4096;
 /// Number of a tenant's checkpoints beyond which the states of merges are dropped. The margin to [`CHECKPOINTS_MAX`] absorbs
-/// concurrent additions, and those of older nodes.
+/// concurrent additions.
 const CHECKPOINTS_WITH_MERGES_MAX: usize = CHECKPOINTS_MAX - 256;
 
 /// Checkpoints, claims and handovers of the cluster. The maps are shared because the state is cloned often.
@@ -147,7 +147,7 @@ impl Checkpoint {
 
 impl Histories {
     /// Returns the oldest states of merges, which a node must remove before it adds a checkpoint of any kind.
-    /// [`HistoryStep::AddCheckpoint`] drops by age alone, and older nodes must apply it in the same way.
+    /// [`HistoryStep::AddCheckpoint`] drops by age alone, and a replay of the log must apply it in the same way.
     #[must_use]
     pub fn merge_states_to_drop(&self, tenant: &Tenant) -> Vec<Uuid> {
         let own = || self.checkpoints.iter().filter(|(_, checkpoint)| checkpoint.tenant == *tenant);

@@ -32,7 +32,7 @@ impl Forks {
         mut request: ForkRequest,
         gone: Gone<'_>,
     ) -> Result<ForkAnswer, OperationError> {
-        // Other nodes do not wait, and older ones do not know the field.
+        // The field is taken out, so that other nodes do not wait too.
         let (mut wait, began) = (Duration::from_millis(request.wait_ms.take().unwrap_or(0)), Instant::now());
         if wait > WAIT_MAX {
             return Err(OperationError::Invalid("a fork waits for at most an hour".to_owned()));

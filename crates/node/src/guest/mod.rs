@@ -9,7 +9,6 @@
 
 pub mod blocking;
 pub mod identity;
-pub(crate) mod old_agents;
 pub mod sigill;
 pub mod start;
 pub mod template;

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use agent::protocol::{FromAgent, PIECE, ToAgent};
 use types::{MachineId, Tenant};
 
+use super::old_agents;
 use super::{Machines, in_parallel};
 use crate::guest::blocking::{AgentError, BlockingClient, unexpected};
 use crate::guest::identity::greet;
-use crate::guest::old_agents;
 use network::Rules;
 
 /// Timeout for all guests of a fork together, since a guest can hold up its own installation.

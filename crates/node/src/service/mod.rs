@@ -35,6 +35,7 @@ mod interception;
 mod links;
 pub mod machines;
 pub mod memory;
+mod old_agents;
 mod parallel;
 pub mod pause;
 pub mod remote;

@@ -14,12 +14,13 @@ use types::{Digest, DiskSize, MachineId, Tenant};
 
 use super::Service;
 use super::machines::Machines;
+use super::old_agents;
 use crate::engine::{EngineError, ErrorKind};
 use crate::error::NodeError;
 use crate::guest::blocking::{AgentError, BlockingClient, unexpected};
 use crate::guest::identity::greet;
 use crate::guest::template::{Parent, wait_until_ready};
-use crate::guest::{guest_error, old_agents, start};
+use crate::guest::{guest_error, start};
 use crate::registry::Machine;
 use crate::settings::REBUILD;
 use crate::volumes::{Volume, Volumes};

@@ -143,8 +143,7 @@ pub enum Request {
         /// Runs of extents in the order of first touch.
         runs: Hints,
     },
-    /// Like [`Request::Extents`], but the holder may send a [`Patch`] instead of an extent. Nodes that do not know this request
-    /// refuse it as malformed, so it is sent only to holders that announce it.
+    /// Like [`Request::Extents`], but the holder may send a [`Patch`] instead of an extent.
     Patches {
         /// The extents.
         request: ExtentsRequest,

@@ -1,5 +1,6 @@
 //! Nodes certified by one CA, services other than pages, and join requests from untrusted nodes.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -193,7 +194,7 @@ async fn untrusted_nodes_may_only_request_to_join() {
     assert!(answer.starts_with(stranger.node().to_string().as_bytes()), "the server should identify the caller: {answer:?}");
     // The request is not sent to a node of a different cluster.
     let refused = not_trusted(ask(Fingerprint(Digest::of(b"another"))).await);
-    assert!(matches!(refused, NotTrusted::Handshake { .. }), "{refused:?}");
+    assert_matches!(refused, NotTrusted::Handshake { .. });
     // The request is not sent to a learner, which cannot admit nodes.
     let learner = Node::with(certified(&authority, &identity(), "learner", Role::Learner), &authority, []);
     let token = Bytes::from_static(b"a secret");

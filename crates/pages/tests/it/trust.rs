@@ -1,5 +1,6 @@
 //! Mutual authentication of readers and holders.
 
+use std::assert_matches;
 use std::time::{Duration, SystemTime};
 
 use identity::trust::{NotTrusted, TrustError};
@@ -73,7 +74,7 @@ async fn expired_future_and_copied_certificates_are_refused_on_both_sides() {
     wary.trust.add(false_holder.certificate(), []).unwrap();
     assert_not_trusted(wary.link(&holder).open(&tenant, image.digest(), TIMEOUT).await);
     let twice = wary.trust.add(holder.identity.certificate(), []);
-    assert!(matches!(twice, Err(TrustError::NodeHasAnother { .. })), "{twice:?}");
+    assert_matches!(twice, Err(TrustError::NodeHasAnother { .. }));
 }
 
 #[tokio::test(flavor = "multi_thread")]

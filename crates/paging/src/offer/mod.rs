@@ -221,7 +221,7 @@ impl ImageServer {
         let mut related = self.lock().sent.before(peer.node, offered.origin);
         related.truncate(RELATED_MAX);
         let changes = related.first().and_then(|earlier| self.changes_since(tenant, *earlier, &manifest));
-        let about = About { pattern_pages: offered.pattern_pages, sends_patches: true, related, nonce };
+        let about = About { pattern_pages: offered.pattern_pages, related, nonce };
         let about = Blob::new(about.encode()).expect("metadata fits into a blob");
         let is_complete = offered.content.arriving().is_none();
         let first = offered.content.first_touches();

@@ -144,7 +144,7 @@ impl Fetch {
 
             let mut patched = None;
             let mut wire_bytes = 0;
-            if let Some(base) = base.as_ref().filter(|_| about.sends_patches && about.nonce.is_none())
+            if let Some(base) = base.as_ref().filter(|_| about.nonce.is_none())
                 && let Some(delta) = Delta::if_scattered(base, &head, &pages, shared.pool.policy())
             {
                 match scattered::fetch(&Holder { link: &link, lease: &opened.lease, image: *digest }, base, delta).await {
@@ -190,7 +190,7 @@ impl Fetch {
         let id = {
             let mut state = self.state.borrow_mut();
             let id = SourceId(u32::try_from(state.sources.len()).expect("at most SOURCES_MAX sources"));
-            let source = Source { link, lease: None, state: SourceState::Gone, sends_patches: false, last_error: None };
+            let source = Source { link, lease: None, state: SourceState::Gone, last_error: None };
             state.sources.insert(id, source);
             id
         };
@@ -204,8 +204,6 @@ impl Fetch {
 
     fn on_opened(self: &Rc<Self>, id: SourceId, opened: &Opened) {
         self.take_hash_pages(opened);
-        let sends_patches = About::decode(&opened.about).sends_patches;
-        self.state.borrow_mut().sources.entry(id).and_modify(|source| source.sends_patches = sends_patches);
         self.on_lease(id, opened.lease.clone());
     }
 
@@ -272,9 +270,8 @@ impl Fetch {
         source.last_error = None;
         if source.state == SourceState::Gone {
             source.state = SourceState::Good;
-            let sends_patches = source.sends_patches;
             state.transfer.add_source(now, id);
-            if sends_patches && state.base.exists() {
+            if state.base.exists() {
                 state.transfer.expect_patches(id);
             }
         }

@@ -11,7 +11,7 @@ use pages::wire::{Content, ExtentsRequest, Wanted};
 use vm::host_image::{PublishError, Published};
 
 use super::super::metrics::{self, PageBytes};
-use super::base::{Base, Originals};
+use super::base::Originals;
 use super::fetch::Fetch;
 use super::place::Placement;
 
@@ -24,7 +24,7 @@ impl Fetch {
             let spreads = urgency == Urgency::Stream && stats.is_some_and(|(_, stats)| super::source::should_spread(&stats));
             let flow = if spreads { request.0 } else { 0 };
             let source = state.sources.get(&source);
-            let base = if source.is_some_and(|source| source.sends_patches) { state.base.clone() } else { Base::None };
+            let base = state.base.clone();
             source.and_then(|source| Some((source.link.on_flow(flow), source.lease.clone()?, may_compress, base)))
         };
         let wanted = Wanted::new(extents.clone());

@@ -18,7 +18,6 @@ pub(super) struct Source {
     /// The read lease, while there is one.
     pub(super) lease: Option<LeaseToken>,
     pub(super) state: SourceState,
-    pub(super) sends_patches: bool,
     pub(super) last_error: Option<String>,
 }
 

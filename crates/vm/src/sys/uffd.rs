@@ -425,6 +425,8 @@ fn usize_of(bytes: u64) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use std::os::unix::fs::FileExt;
 
@@ -474,7 +476,7 @@ mod tests {
     fn access_to_a_poisoned_page_allocates_nothing() {
         let read = read_absent_page(Watch::refuse);
         // The read succeeds only on a kernel that cannot poison pages.
-        assert!(matches!(read, Err(Some(libc::EFAULT)) | Ok(1)), "{read:?}");
+        assert_matches!(read, Err(Some(libc::EFAULT)) | Ok(1));
     }
 
     #[test]

@@ -8,9 +8,9 @@ use agent::sandbox::{FileOperation, FileOrder};
 use types::Digest;
 use types::volume::Mode;
 
-use super::blocking::{AgentError, BlockingClient};
-use super::start;
-use super::template::image_volumes;
+use crate::guest::blocking::{AgentError, BlockingClient};
+use crate::guest::start;
+use crate::guest::template::image_volumes;
 use crate::registry::Machine;
 use crate::settings::REBUILD;
 use crate::volumes::Volume;
@@ -21,7 +21,7 @@ const SCRIPT_ROOTS: &str = "/dev/.farfork-ca/roots.crt";
 const VOLUMES_SCRIPT: &str = include_str!("volumes.sh");
 
 /// Makes a guest trust a CA. `roots` is the host's bundle, for an image without one.
-pub(crate) fn install_authority(client: &mut BlockingClient, certificate: &str, roots: &[u8]) -> Result<(), AgentError> {
+pub(super) fn install_authority(client: &mut BlockingClient, certificate: &str, roots: &[u8]) -> Result<(), AgentError> {
     let name = format!("farfork-{:.12}", Digest::of(certificate.as_bytes()).to_string());
     let arguments = [name.as_str(), certificate, agent::sandbox::VARIABLES];
     let mut exit = client.run_script(TRUST_SCRIPT, &arguments)?;
@@ -36,7 +36,7 @@ pub(crate) fn install_authority(client: &mut BlockingClient, certificate: &str, 
 }
 
 /// Turns on periodic writeback for an agent that neither does that nor restarts commands. Returns warnings.
-pub(crate) fn finish_mounts(client: &mut BlockingClient, volumes: &[Volume]) -> Result<Vec<String>, AgentError> {
+pub(super) fn finish_mounts(client: &mut BlockingClient, volumes: &[Volume]) -> Result<Vec<String>, AgentError> {
     let persistent = volumes.iter().filter(|volume| volume.mount.mode == Mode::Persistent);
     let paths: Vec<&str> = persistent.map(|volume| volume.mount.path.as_str()).collect();
     if paths.is_empty() {
@@ -63,7 +63,7 @@ pub(crate) fn finish_mounts(client: &mut BlockingClient, volumes: &[Volume]) -> 
 }
 
 /// Has an agent that cannot hold its persistent volumes at least write their cached changes.
-pub(crate) fn flush_volumes(client: &mut BlockingClient, machine: &Machine) -> Result<(), AgentError> {
+pub(super) fn flush_volumes(client: &mut BlockingClient, machine: &Machine) -> Result<(), AgentError> {
     for mount in machine.volumes.iter().filter(|mount| mount.is_persistent()) {
         // The agent syncs the file system after a change, even an empty one.
         let operation = FileOperation::Change { uid: None, gid: None, mode: None };
