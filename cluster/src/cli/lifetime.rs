@@ -65,21 +65,13 @@ impl TermsArguments {
             labels: label.into_iter().collect(),
             lifetime_ms: lifetime.map(milliseconds),
             at_end,
-            egress: egress(allow, deny),
+            egress: Egress::of_lists(allow, deny),
             publish,
             rate_limits: rates.limits(),
             volumes: volume,
             networks: Vec::new(),
         }
     }
-}
-
-/// Returns the rules for these lists. An allow list alone denies everything else.
-pub(super) fn egress(allow: Vec<String>, mut deny: Vec<String>) -> Option<Egress> {
-    if deny.is_empty() && !allow.is_empty() {
-        deny.push(Egress::ALL.to_owned());
-    }
-    (!deny.is_empty()).then_some(Egress { allow, deny, ..Egress::default() })
 }
 
 /// Returns the memberships in these networks, each with all the aliases.

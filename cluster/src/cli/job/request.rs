@@ -8,7 +8,7 @@ use super::error::JobError;
 use super::spec::{InputsFrom, Spec};
 use super::{checks, inputs, pack};
 use crate::cli::error::CliError;
-use api::wire::JobRequest;
+use api::wire::{Egress, JobRequest};
 
 impl Spec {
     /// Builds the request, including the contents of all input and uploaded files. The request always has an idempotency key,
@@ -24,7 +24,7 @@ impl Spec {
             .inputs
             .ok_or_else(|| missing("inputs", "no tasks are given: add -n, --inputs, --input, --range, --jsonl or --csv"))?;
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let (network, egress) = (self.network.unwrap_or(false), crate::cli::lifetime::egress(self.allow, self.deny));
+        let (network, egress) = (self.network.unwrap_or(false), Egress::of_lists(self.allow, self.deny));
         if egress.is_some() && !network {
             return Err(missing("network", "--allow and --deny need --network").into());
         }

@@ -9,9 +9,9 @@ use agent::protocol::{FromAgent, ToAgent};
 use agent::sandbox::{DEFAULT_USER, FileOperation, VARIABLES};
 use api::client::Parsed;
 use api::wire::{
-    AdoptRequest, BranchRequest, BuildStart, CheckpointRequest, Child, ClaimRequest, CopyGroupRequest, DiffRequest, EventKind,
-    ForkAnswer, ForkRequest, ForkSource, KillRequest, LifetimeRequest, MachinesQuery, MergeRequest, MoveRequest, RateLimits,
-    RemoveImageQuery, ResumeGroupRequest, ResumeRequest, RollbackRequest, SetNetworksRequest, Terms,
+    AdoptRequest, BranchRequest, BuildStart, CheckpointRequest, Child, ClaimRequest, CopyGroupRequest, DiffRequest, Egress,
+    EventKind, ForkAnswer, ForkRequest, ForkSource, KillRequest, LifetimeRequest, MachinesQuery, MergeRequest, MoveRequest,
+    RateLimits, RemoveImageQuery, ResumeGroupRequest, ResumeRequest, RollbackRequest, SetNetworksRequest, Terms,
 };
 use futures_util::StreamExt;
 use serde_json::{Map, Value, json};
@@ -26,7 +26,7 @@ use crate::cli::builds::{self, Sizes, Verbosity};
 use crate::cli::error::CliError;
 use crate::cli::guest::GuestError;
 use crate::cli::job::{limits, per_template};
-use crate::cli::lifetime::{egress, joins, milliseconds, mount};
+use crate::cli::lifetime::{joins, milliseconds, mount};
 use crate::cli::names::any_network;
 use crate::cli::programs::connect;
 
@@ -85,7 +85,7 @@ impl Tools<'_> {
                     cpu_limit.map(|cpus| limits::cpus(&cpus.to_string())).transpose().map_err(invalid_arguments)?;
                 let mut terms = Terms {
                     labels,
-                    egress: egress(allow, deny),
+                    egress: Egress::of_lists(allow, deny),
                     volumes: volumes.iter().map(|text| mount(text)).collect::<Result<_, _>>().map_err(invalid_arguments)?,
                     rate_limits: RateLimits { cpu_millis, ..RateLimits::default() },
                     networks: joins(&joined, &aliases),

@@ -6,13 +6,13 @@ use std::time::Duration;
 use agent::protocol::Exec;
 use api::ErrorCode;
 use api::client::Parsed;
-use api::wire::{ForkAnswer, ForkRequest, ForkSource, KillRequest, LifetimeRequest, Terms};
+use api::wire::{Egress, ForkAnswer, ForkRequest, ForkSource, KillRequest, LifetimeRequest, Terms};
 use clap::Args;
 use types::MachineId;
 
 use crate::cli::builds::{self, SCHEME, Sizes, Verbosity};
 use crate::cli::error::CliError;
-use crate::cli::lifetime::{egress, joins, milliseconds, secrets};
+use crate::cli::lifetime::{joins, milliseconds, secrets};
 use crate::cli::names::{full_name, new_machine};
 use crate::cli::output::{printable, short};
 use crate::cli::{Context, exec, guest};
@@ -214,7 +214,7 @@ async fn fork(
     let mut terms = Terms {
         labels: arguments.label.iter().cloned().collect(),
         lifetime_ms: arguments.one.rm.then(|| milliseconds(LEASE)),
-        egress: egress(arguments.allow.clone(), arguments.deny.clone()),
+        egress: Egress::of_lists(arguments.allow.clone(), arguments.deny.clone()),
         publish: arguments.one.publish.clone(),
         rate_limits: arguments.rates.limits(),
         volumes: arguments.volume.clone(),

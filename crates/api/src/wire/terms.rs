@@ -126,6 +126,15 @@ pub struct Egress {
 pub type HeaderRules = BTreeMap<String, BTreeMap<String, types::Secret>>;
 
 impl Egress {
+    /// Returns the rules for these lists. An allow list alone denies everything else.
+    #[must_use]
+    pub fn of_lists(allow: Vec<String>, mut deny: Vec<String>) -> Option<Self> {
+        if deny.is_empty() && !allow.is_empty() {
+            deny.push(Self::ALL.to_owned());
+        }
+        (!deny.is_empty()).then_some(Self { allow, deny, ..Self::default() })
+    }
+
     /// The range of all addresses.
     pub const ALL: &str = "0.0.0.0/0";
 }
