@@ -23,7 +23,7 @@ resource "aws_launch_template" "workers" {
     bucket_region   = local.bucket_region
     token_parameter = each.value.token_parameter
     flags = join(" ", concat(
-      [for name, value in each.value.labels : "--label ${name}=${value}"],
+      [for name, value in each.value.labels : "--node-label ${name}=${value}"],
       var.store_limit == null ? [] : ["--store-limit ${var.store_limit}"],
       var.store_bucket == null ? [] : ["--store-bucket ${var.store_bucket}"],
       each.value.flags,
