@@ -19,8 +19,9 @@ from branches.cluster import identify
 from .commands import INPUTS, WORK
 
 DEBIAN_PACKAGES = ["gcc", "libc6-dev", "nodejs"]
-PYTEST = ["pytest==9.2.0", "iniconfig==2.3.1", "pluggy==1.7.0"]
-SETUPTOOLS = "setuptools==84.2.1"
+# These releases are the workload of the published figures. Measure those again after an update.
+PYTEST = ["pytest==8.4.2", "iniconfig==2.1.0", "pluggy==1.6.0"]
+SETUPTOOLS = "setuptools==80.9.0"
 HUMANEVAL = "human-eval==1.0.3"
 DISK_SIZE_MIB = 3072
 DATA_BYTES = 2_000_000
