@@ -14,6 +14,7 @@ use futures_util::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
 use openraft::raft::ReadPolicy;
+use openraft::raft::VoteRequest;
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{BasicNode, Config, Raft, SnapshotPolicy};
 use parking_lot::Mutex;
@@ -27,7 +28,7 @@ use super::addresses::Router;
 use super::keys::KeyTracker;
 use super::leading::Leading;
 use super::network::{Lane, Network, Transport, TransportError};
-use super::wire::{self, Appended, Registration, Request, Response, Snapshot};
+use super::wire::{self, Appended, Candidacy, Registration, Request, Response, Snapshot};
 use super::{Changes, Disk, Log, Member, StateMachine, Types};
 
 /// Maximum time that the leader spends on a request from another member.
@@ -596,8 +597,12 @@ impl Inner {
                 let appended = self.raft.append_entries(request).await.map(Appended::of);
                 appended.map_or_else(|error| stopped(&error), Response::Append)
             }
-            Request::Vote(request) => self.raft.vote(request).await.map_or_else(|error| stopped(&error), Response::Vote),
-            Request::PreVote(request) => self.raft.pre_vote(request).await.map_or_else(|error| stopped(&error), Response::Vote),
+            Request::Vote(request) => {
+                self.raft.vote(self.vote_request(&request)).await.map_or_else(|error| stopped(&error), Response::Vote)
+            }
+            Request::PreVote(request) => {
+                self.raft.pre_vote(self.vote_request(&request)).await.map_or_else(|error| stopped(&error), Response::Vote)
+            }
             Request::Snapshot(Snapshot { vote, last, membership, state }) => {
                 let meta =
                     openraft::type_config::alias::SnapshotMetaOf::<Types> { last_log_id: last, last_membership: membership };
@@ -670,6 +675,10 @@ impl Inner {
             }
             _ => Response::Forbidden,
         }
+    }
+
+    fn vote_request(&self, candidacy: &Candidacy) -> VoteRequest<Types> {
+        candidacy.to_request(self.raft.metrics().borrow_watched().vote)
     }
 
     fn hear(&self, peer: &Peer, incarnation: u64, load: Option<Load>) -> Response {

@@ -14,7 +14,7 @@ use openraft::{BasicNode, OptionalSend};
 use thiserror::Error;
 
 use super::addresses::Router;
-use super::wire::{self, Request, Response, Snapshot};
+use super::wire::{self, Candidacy, Request, Response, Snapshot};
 use super::{Member, Types};
 
 /// Timeout for another member to persist entries. openraft's own timeout is the heartbeat interval. That is too short for a
@@ -142,14 +142,14 @@ impl RaftNetworkV2<Types> for Connection {
     }
 
     async fn vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        match self.ask(Lane::Heartbeat, &Request::Vote(rpc), option.hard_ttl()).await? {
+        match self.ask(Lane::Heartbeat, &Request::Vote(Candidacy::of(&rpc)), option.hard_ttl()).await? {
             Response::Vote(response) => Ok(response),
             response => Err(unexpected(&response).into()),
         }
     }
 
     async fn pre_vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        match self.ask(Lane::Heartbeat, &Request::PreVote(rpc), option.hard_ttl()).await? {
+        match self.ask(Lane::Heartbeat, &Request::PreVote(Candidacy::of(&rpc)), option.hard_ttl()).await? {
             Response::Vote(response) => Ok(response),
             response => Err(unexpected(&response).into()),
         }

@@ -22,9 +22,9 @@ pub enum Request {
     /// Raft's AppendEntries. Without entries it is the leader's heartbeat.
     Append(AppendEntriesRequest<Types>),
     /// Raft's RequestVote.
-    Vote(VoteRequest<Types>),
+    Vote(Candidacy),
     /// Raft's PreVote: would the receiver vote for the sender?
-    PreVote(VoteRequest<Types>),
+    PreVote(Candidacy),
     /// Raft's InstallSnapshot.
     Snapshot(Snapshot),
     /// Tells the receiver to take over as leader.
@@ -98,6 +98,28 @@ pub enum Response {
     Loads(Loads),
     /// Response to [`Request::Demand`].
     Noted,
+}
+
+/// A request for a vote.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Candidacy {
+    vote: VoteOf<Types>,
+    last_log_id: Option<LogIdOf<Types>>,
+    /// Whether the leader of the previous term has handed over to the candidate, which ends its lease.
+    is_handover: bool,
+}
+
+impl Candidacy {
+    pub(crate) fn of(request: &VoteRequest<Types>) -> Self {
+        Self { vote: request.vote, last_log_id: request.last_log_id, is_handover: request.leadership_transfer_from.is_some() }
+    }
+
+    /// Returns the request for a voter whose vote is `current`. A handover that arrives late does not end the lease of a newer leader.
+    pub(crate) fn to_request(&self, current: VoteOf<Types>) -> VoteRequest<Types> {
+        let follows_previous = self.vote.leader_id.term.checked_sub(1) == Some(current.leader_id.term);
+        let leadership_transfer_from = (self.is_handover && follows_previous).then_some(current);
+        VoteRequest { vote: self.vote, last_log_id: self.last_log_id, leadership_transfer_from }
+    }
 }
 
 /// The outcome of a [`Request::Append`]. It leaves out the log IDs that the leader knows from its request.
@@ -218,5 +240,20 @@ mod tests {
         assert_eq!(encode(&Appended::All), [0]);
         assert_eq!(encode(&Appended::UpTo(None)), [1, 0]);
         assert_eq!(encode(&Appended::Conflict), [2]);
+    }
+
+    #[test]
+    fn handover_is_one_flag_and_ends_only_the_lease_of_the_previous_term() {
+        let member = Member(types::NodeId::from_uuid(uuid::Uuid::nil()));
+        let leader = |term| VoteOf::<Types>::new_committed(term, member);
+        let vote = VoteOf::<Types>::new(8, member);
+        let handover = Candidacy::of(&VoteRequest { vote, last_log_id: None, leadership_transfer_from: Some(leader(7)) });
+        assert_eq!(encode(&handover), [encode(&vote), vec![0, 1]].concat());
+
+        assert_eq!(handover.to_request(leader(7)).leadership_transfer_from, Some(leader(7)));
+        assert_eq!(handover.to_request(leader(8)).leadership_transfer_from, None);
+
+        let election = Candidacy { is_handover: false, ..handover };
+        assert_eq!(election.to_request(leader(7)).leadership_transfer_from, None);
     }
 }

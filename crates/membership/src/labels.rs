@@ -18,6 +18,8 @@ pub const NETWORK: &str = "farfork-job-network";
 pub const NAT: &str = "farfork-job-nat";
 /// Label that says whether a node can limit the CPU time of machines.
 pub const CPU_LIMITS: &str = "farfork-cpu-limits";
+/// Labels that every node has. Stored jobs require them, as do those that a node of version 1.0.0 accepts during an upgrade.
+const JOB_FORMATS: [&str; 3] = ["farfork-job-format-2", "farfork-job-format-3", "farfork-job-format-4"];
 const YES: &str = "yes";
 
 /// Returns the labels that advertise the features that a node with this engine supports.
@@ -30,7 +32,8 @@ pub fn of_node(engine: &dyn Engine) -> BTreeMap<String, String> {
         (FETCHES_FIRST, engine.host().is_some_and(|host| !host.can_watch_memory())),
     ];
     let cpu_limits = (CPU_LIMITS.to_owned(), if engine.can_limit_cpu() { YES } else { "no" }.to_owned());
-    features.into_iter().filter(|(_, is_there)| *is_there).map(|(name, _)| label(name)).chain([cpu_limits]).collect()
+    let names = features.into_iter().filter(|(_, is_there)| *is_there).map(|(name, _)| name);
+    names.chain(JOB_FORMATS).map(label).chain([cpu_limits]).collect()
 }
 
 /// Returns the labels that a node needs to run a fork's children. A feature that no node advertises is not required, so that

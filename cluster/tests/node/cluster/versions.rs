@@ -12,6 +12,9 @@ use membership::carrier::ALPN_RAFT;
 use membership::forward::ALPN_API;
 use membership::join::Reply;
 use membership::token::JoinToken;
+use node::DataDirectory;
+use node::fake::FakeEngine;
+use node::quic::Credentials;
 use pages::client::NoResponse;
 use pages::endpoint::Tuning;
 use pages::{Client, LinkError, join};
@@ -63,6 +66,18 @@ fn join_request_of_another_version_is_rejected_with_the_reason() {
 
     // The refused requests have not used up the join token.
     assert_eq!(cluster.offline(1, &["cluster", "join", &token]).code, Some(0));
+}
+
+#[test]
+fn nodes_have_the_labels_that_stored_jobs_require() {
+    let directory = tempfile::tempdir().unwrap();
+    let data = DataDirectory::open(directory.path()).unwrap();
+    let (engine, _) = FakeEngine::start("".parse().unwrap(), &data, &Credentials::open(&data, None).unwrap()).unwrap();
+
+    let labels = membership::labels::of_node(&*engine);
+    for format in 2..=4 {
+        assert_eq!(labels[&format!("farfork-job-format-{format}")], "yes");
+    }
 }
 
 #[test]

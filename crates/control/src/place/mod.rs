@@ -27,8 +27,6 @@ pub use load::{Load, Loads};
 use tree::Tree;
 pub use verdict::{Tier, Verdict};
 
-/// Prefix of labels that stored jobs of version 1.0.0 require. They name features that every node has.
-const JOB_FORMAT: &str = "farfork-job-format-";
 /// Maximum number of nodes that fetch an image from the same node as their primary source (the fan-out of the tree).
 pub const DEGREE: usize = 2;
 /// Maximum number of jobs placed in one pass. The remaining jobs are placed after this pass's commands are committed.
@@ -282,8 +280,7 @@ fn evaluate_node(
         return Err(Verdict::Closed { life: node.life });
     }
     node.facts.check_runs(&image.facts.profile).map_err(Verdict::ForeignCpu)?;
-    let lacks =
-        |(label, value): &(&String, &String)| node.facts.labels.get(*label) != Some(*value) && !label.starts_with(JOB_FORMAT);
+    let lacks = |(label, value): &(&String, &String)| node.facts.labels.get(*label) != Some(*value);
     if let Some((label, value)) = wanted.labels.iter().find(lacks) {
         return Err(Verdict::Label(format!("{label}={value}")));
     }

@@ -314,10 +314,3 @@ fn redundant_copy_is_released_to_make_room() {
     orders.into_iter().for_each(|command| drop(cluster.run(command).unwrap()));
     assert!(cluster.state.jobs[&id].ended.is_none());
 }
-
-#[test]
-fn stored_job_that_requires_a_format_label_is_placed() {
-    let mut cluster = Cluster::new(1, 10);
-    let labels = BTreeMap::from([("farfork-job-format-2".to_owned(), "yes".to_owned())]);
-    assert_eq!(planned(&mut cluster, JobSpec { labels, ..spec(1) }).left, 0);
-}
