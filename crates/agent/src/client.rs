@@ -27,7 +27,7 @@ pub enum GuestError {
     Unexpected,
     #[error("the machine's agent is from an older farfork version, which {0}")]
     Older(&'static str),
-    #[error("the code, or the arguments and environment variables, exceed {LONG_MAX} bytes")]
+    #[error("arguments and environment variables exceed {LONG_MAX} bytes")]
     TooLong,
     #[error("in the guest: {0}")]
     Failed(Failed),

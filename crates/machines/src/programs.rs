@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use agent::client::{Evaluated, GuestError};
-use agent::protocol::{Exec, Exit, Failed, FromAgent, PIECE, ToAgent};
+use agent::protocol::{Exec, Exit, Failed, FromAgent, LONG_MAX, PIECE, ToAgent};
 use agent::sandbox::{Entry, FileOperation, FileOrder, NO_USER, ProgramAction, ProgramSelector, Spawn, VARIABLES};
 use api::wire::{DirectoryAnswer, EvalAnswer, EvalRequest, ExecAnswer, ExecRequest, FileEntry, FileQuery};
 use api::{Caller, ErrorCode};
@@ -21,6 +21,8 @@ use crate::guest::{self, Agent, AgentError, round_trip};
 use crate::locator::Locator;
 use crate::output::{self, Output, Outputs};
 
+/// Maximum size of `stdin`. The node keeps it in memory until the program has read it.
+const STDIN_BYTES_MAX: usize = 1 << 20;
 /// Timeout for a guest to start a program, or to respond to a short request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time that code gets to finish after it has been interrupted.
@@ -315,12 +317,23 @@ fn late(_: tokio::time::error::Elapsed) -> OperationError {
 
 /// Validates a request to run a program, and returns the program's input.
 pub(crate) fn check(request: &ExecRequest) -> Result<Vec<u8>, OperationError> {
-    let ExecRequest { command, env, timeout_ms, stdin, encoding, .. } = request;
+    let ExecRequest { command, env, cwd, user, timeout_ms, stdin, encoding, .. } = request;
     if command.is_empty() || *timeout_ms == Some(0) || env.keys().any(|name| name.is_empty() || name.contains('=')) {
         let message = "`command` needs a program, `timeout_ms` must be positive, and a variable's name cannot contain `=`";
         return Err(OperationError::Invalid(message.to_owned()));
     }
-    output::decode(stdin.as_deref().unwrap_or_default(), *encoding)
+
+    // No agent accepts more, and the request would stay in memory while a guest is slow.
+    let texts = command.iter().chain(env.keys()).chain(env.values()).chain(cwd).chain(user);
+    if texts.map(|text| text.len() + 1).sum::<usize>() > LONG_MAX {
+        return Err(GuestError::TooLong.into());
+    }
+
+    let input = stdin.as_deref().unwrap_or_default();
+    if input.len() > STDIN_BYTES_MAX {
+        return Err(OperationError::new(ErrorCode::BodyTooLarge, "`stdin` is larger than 1 MiB", "upload the input as a file"));
+    }
+    output::decode(input, *encoding)
 }
 
 const OLD_AGENT: &str = "cannot run programs or access files over plain HTTP";
@@ -424,6 +437,18 @@ mod tests {
     use tokio::io::AsyncWriteExt;
 
     use super::*;
+
+    #[test]
+    fn large_requests_are_refused_before_a_guest_is_asked() {
+        let request = |argument_bytes, stdin_bytes| {
+            let fields = serde_json::json!({ "command": ["x".repeat(argument_bytes)], "stdin": "x".repeat(stdin_bytes) });
+            check(&serde_json::from_value(fields).unwrap()).map(|input| input.len()).map_err(|error| error.to_string())
+        };
+
+        assert_eq!(request(3 << 20, STDIN_BYTES_MAX), Ok(STDIN_BYTES_MAX));
+        assert!(request(1, STDIN_BYTES_MAX + 1).unwrap_err().contains("`stdin` is larger"));
+        assert!(request(LONG_MAX + 1, 0).unwrap_err().contains("exceed"));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn input_waits_for_a_program_that_reads_it_late() {

@@ -14,7 +14,7 @@ use machines::output::{self, Output, Outputs, encode};
 use super::app::{App, StreamSlot};
 use super::audit_log::ClientGone;
 use super::error::ApiError;
-use super::extract::{LargeJsonBody, PathText};
+use super::extract::{JsonBody, LargeJsonBody, PathText};
 
 /// Interval of the empty lines that keep a quiet stream alive.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
@@ -45,11 +45,12 @@ pub(crate) async fn exec(
     PathText(id): PathText,
     LargeJsonBody(request, turn): LargeJsonBody<ExecRequest>,
 ) -> Result<Response, ApiError> {
+    // Large requests are refused before the first wait, so the turn is not held while a guest is slow.
+    drop(turn);
+
     let (encoding, stream, max_bytes) = (request.encoding, request.stream, request.max_output_bytes);
     let slot = app.stream_slot(&caller)?;
     let outputs = app.services().programs.exec(&caller, &id, request).await?;
-    drop(turn);
-
     if stream { Ok(streamed(outputs, encoding, slot)) } else { gone.cancels(collected(outputs, encoding, max_bytes)).await }
 }
 
@@ -73,12 +74,10 @@ pub(crate) async fn eval(
     Extension(caller): Extension<Caller>,
     Extension(gone): Extension<ClientGone>,
     PathText(id): PathText,
-    LargeJsonBody(request, turn): LargeJsonBody<EvalRequest>,
+    JsonBody(request): JsonBody<EvalRequest>,
 ) -> Result<Response, ApiError> {
     let (stream, slot) = (request.stream, app.stream_slot(&caller)?);
     let outputs = app.services().programs.eval(&caller, &id, request).await?;
-    drop(turn);
-
     if stream {
         Ok(streamed(outputs, Encoding::Text, slot))
     } else {

@@ -171,7 +171,7 @@ fn limits() -> String {
         ("tenants that such a node is trusted with", number(TrustStore::TENANTS_MAX), "400"),
         ("body of a request", mib(body_bytes_max), "413"),
         (
-            "body of a job, `exec` or `eval`",
+            "body of a job, or of `exec`",
             format!("{}; four are read at a time", mib(server::extract::LARGE_BODY_BYTES_MAX)),
             "413; others wait",
         ),
