@@ -1,6 +1,6 @@
 //! Packs a directory as a build context.
 
-use std::fs::File;
+use std::fs::{File, FileType};
 use std::io::{BufWriter, Seek};
 use std::path::{Path, PathBuf};
 
@@ -65,21 +65,23 @@ fn list(root: &Path, patterns: &[Wanted], ignore: &Ignore) -> Result<Option<Vec<
     let mut walk = Walk::new(Found { path: root.to_owned(), name: PathBuf::new(), metadata });
     let mut files = Vec::new();
     let mut bytes = 0;
+    let is_wanted =
+        |name: &Path, kind: FileType| patterns.iter().any(|wanted| wanted.matches(&name.to_string_lossy(), kind.is_file()));
 
     while let Some(found) = walk.next() {
         let unreadable = |source| ContextError::Io { path: found.path.clone(), source };
         let text = found.name.to_string_lossy();
         if text.is_empty() {
-            walk.enter(&found).map_err(unreadable)?;
+            walk.enter_selected(&found, is_wanted).map_err(unreadable)?;
             continue;
         }
 
         let matching = patterns.iter().filter(|wanted| wanted.matches(&text, found.metadata.is_file()));
-        let Some(longest) = matching.map(|wanted| wanted.parts.len()).max() else { continue };
+        let longest = matching.map(|wanted| wanted.parts.len()).max().unwrap_or(0);
 
         let is_excluded = ignore.excludes(&text);
         if found.metadata.is_dir() && (!is_excluded || ignore.may_include_below(&text)) {
-            walk.enter(&found).map_err(unreadable)?;
+            walk.enter_selected(&found, is_wanted).map_err(unreadable)?;
         }
         if is_excluded || found.is_special() {
             continue;

@@ -1,10 +1,10 @@
 //! Packs files as tar, for copies, build contexts and the files of jobs. A [`Walk`] finds the files, and [`Opened::append`] writes
 //! each. Files may be written concurrently, so each is archived with the length that it had when it was opened.
 
-use std::fs::{self, File, Metadata, OpenOptions};
+use std::fs::{self, File, FileType, Metadata, OpenOptions};
 use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::SeekFrom;
 use tar::{Builder, EntryType, Header};
@@ -89,17 +89,25 @@ impl Walk {
     /// # Errors
     /// If the directory cannot be read.
     pub fn enter(&mut self, directory: &Found) -> io::Result<()> {
+        self.enter_selected(directory, |_, _| true)
+    }
+
+    /// Like [`Self::enter`], for the contents that `is_selected` accepts by their name in the archive and their type. The others are
+    /// not examined, so they may vanish or be unreadable.
+    ///
+    /// # Errors
+    /// If the directory cannot be read.
+    pub fn enter_selected(&mut self, directory: &Found, is_selected: impl Fn(&Path, FileType) -> bool) -> io::Result<()> {
         if !directory.metadata.is_dir() {
             return Ok(());
         }
 
         for entry in directory.path.read_dir()? {
             let entry = entry?;
-            self.0.push(Found {
-                path: entry.path(),
-                name: directory.name.join(entry.file_name()),
-                metadata: entry.metadata()?,
-            });
+            let name = directory.name.join(entry.file_name());
+            if is_selected(&name, entry.file_type()?) {
+                self.0.push(Found { path: entry.path(), name, metadata: entry.metadata()? });
+            }
         }
         Ok(())
     }
@@ -294,6 +302,19 @@ mod tests {
         let shorter = copied(1000);
         let (kept, lost) = shorter.split_at(1000);
         assert!(kept.iter().all(|byte| *byte == b'x') && lost.iter().all(|byte| *byte == 0));
+    }
+
+    #[test]
+    fn file_that_is_not_selected_may_vanish() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path();
+        fs::write(root.join("kept"), "").unwrap();
+        fs::write(root.join("temporary"), "").unwrap();
+
+        let mut walk = Walk::new(Found { path: root.to_owned(), name: PathBuf::new(), metadata: root.metadata().unwrap() });
+        let top = walk.next().unwrap();
+        walk.enter_selected(&top, |name, _| name == "kept" || fs::remove_file(root.join(name)).is_err()).unwrap();
+        assert_eq!(walk.map(|found| found.name).collect::<Vec<_>>(), [Path::new("kept")]);
     }
 
     #[test]
