@@ -266,7 +266,7 @@ class BaseMachine(ABC, Generic[N]):
 
     async def _write(self, path: str, data: bytes | str, *, user: str = "", from_cwd: bool = False) -> None:
         """Writes a file, creating its parent directories if needed. An existing file keeps its owner and mode."""
-        content = io.BytesIO(data.encode() if isinstance(data, str) else bytes(data))
+        content = io.BytesIO(data.encode() if isinstance(data, str) else data)
         with guest_errors():
             await self._api.upload(self._file_route(path, user, from_cwd), content)
 

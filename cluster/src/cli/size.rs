@@ -76,6 +76,11 @@ fn at_most(text: &str, most: Duration, most_in_words: &'static str) -> Result<Du
 
 /// Parses numbers with units in descending order. Months and years are refused, since their length varies.
 fn parse_duration(text: &str) -> Option<Duration> {
+    // The parser takes a comma for a decimal mark, and would read `1,500s` as 1.5 s.
+    if text.contains(',') {
+        return None;
+    }
+
     let span = SpanParser::new().parse_span(text).ok()?;
     span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?.try_into().ok()
 }
@@ -176,7 +181,7 @@ mod tests {
         assert_eq!(duration("1m0s5ms"), Ok(Duration::from_millis(60_005)));
         assert_eq!(duration("1.5s"), Ok(Duration::from_millis(1_500)));
         let overflowing = ["99999999999999999999s", "18446744073709551615m", "18446744073709551615ms1s"];
-        let malformed = ["", "s", "30", "0s", "-1s", "1441m", "25h", "30m1h", "1m1m", "1h30", "1hm", "1us"];
+        let malformed = ["", "s", "30", "0s", "-1s", "1441m", "25h", "30m1h", "1m1m", "1h30", "1hm", "1us", "1,500s"];
         for bad in overflowing.into_iter().chain(malformed) {
             assert!(duration(bad).is_err(), "{bad:?}");
         }

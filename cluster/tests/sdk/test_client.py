@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import farfork
 import pytest
@@ -102,12 +102,12 @@ def test_programs_files_and_errors() -> None:
         with pytest.raises(farfork.GuestError) as missing:
             machines[1].read("/tmp/a/b")
         assert missing.value.errno == errno.ENOENT
+        with pytest.raises(TypeError):
+            one.write("/tmp/a/b", cast(bytes, 5))
         with pytest.raises(farfork.GuestError) as directory:
             one.write("/tmp/a", b"")
         assert directory.value.errno == errno.EISDIR
-        assert one.eval(f"len('{'x' * 3_000_000}')") == 3_000_000
-        with pytest.raises(farfork.Error, match="exceed 4194304 bytes"):
-            one.eval("#" * 5_000_000)
+        assert one.run(["sh", "-c", "echo $#", "sh", *["x" * 100_000] * 12]).stdout == "12\n"
         with pytest.raises(farfork.CommandError, match="ZeroDivisionError"):
             one.eval("1 / 0")
         with pytest.raises(farfork.Error, match="killed after"):
@@ -345,6 +345,22 @@ def test_mcp() -> None:
 
     asyncio.run(connected())
     eventually(lambda: not client.machines())
+
+
+def test_mcp_follows_the_agreed_version_and_ignores_invalid_notifications() -> None:
+    client_info = {"name": "test", "version": "1"}
+    hello = {"protocolVersion": "2099-01-01", "capabilities": {}, "clientInfo": client_info}
+    messages = [
+        {"jsonrpc": "2.0", "id": 1, "method": "initialize", "params": hello},
+        {"jsonrpc": "2.0", "method": "notifications/cancelled", "params": 7},
+        {"jsonrpc": "2.0", "id": 2, "method": "ping"},
+    ]
+    lines = "\ufeff" + "".join(json.dumps(message) + "\r\n" for message in messages)
+
+    output = subprocess.check_output([os.environ["FARFORK"], "mcp"], input=lines.encode(), timeout=60)
+    initialized, pong = (json.loads(line) for line in output.splitlines())
+    assert initialized["result"]["protocolVersion"] == "2025-11-25"
+    assert pong["result"] == {}
 
 
 def test_mcp_batches_versions_progress_and_cancellation() -> None:

@@ -20,6 +20,7 @@ use crate::cli::output::print;
 
 /// Interval between checks whether the client has gone, once its input has ended.
 const OUTPUT_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const BYTE_ORDER_MARK: &[u8] = b"\xEF\xBB\xBF";
 
 pub(super) struct Stdio {
     lines: Split<BufReader<Stdin>>,
@@ -57,7 +58,7 @@ impl Stdio {
     }
 
     fn accept(&mut self, line: &[u8]) {
-        let (is_batch, values) = match serde_json::from_slice(line) {
+        let (is_batch, values) = match serde_json::from_slice(line.trim_prefix(BYTE_ORDER_MARK)) {
             Ok(Value::Array(values)) if !values.is_empty() => (true, values),
             Ok(value) => (false, vec![value]),
             Err(_) => {
@@ -74,6 +75,7 @@ impl Stdio {
                     }
                     self.received.push_back(message);
                 }
+                Err(_) if is_never_answered(&value) => {}
                 Err(_) => {
                     let error = ErrorData::invalid_request("the message is not a valid JSON-RPC 2.0 request", None);
                     let id = RequestId::deserialize(&value["id"]).ok();
@@ -175,6 +177,12 @@ impl Transport<RoleServer> for Stdio {
     async fn close(&mut self) -> Result<(), !> {
         Ok(())
     }
+}
+
+/// Returns whether a message is a notification or a response.
+fn is_never_answered(message: &Value) -> bool {
+    let has = |field: &str| message.get(field).is_some();
+    if has("method") { !has("id") } else { has("result") || has("error") }
 }
 
 /// Returns once nothing can read the standard output any more.
