@@ -154,7 +154,7 @@ mod tests {
             "exec a | sh -c x -- y",
             "--output json exec -it -e A=b -uroot a -w /srv | ls --all",
             "exec -ie A=b --env=C=d a | exec",
-            "run -it --rm --memory 1GiB alpine | git log -- file",
+            "run -it --rm --memory-limit 1GiB alpine | git log -- file",
             "run py -n 3 | echo -n",
             "exec a -- sh x",
             "exec -- a sh",

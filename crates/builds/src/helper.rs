@@ -47,7 +47,7 @@ impl Builds {
     /// Creates a volume with the files of a tar archive, which may have no bytes.
     ///
     /// # Errors
-    /// Fails if the name is taken, the archive is invalid, its files do not fit, or a node is too old for volumes.
+    /// Fails if the name is taken, the archive is invalid, or its files do not fit.
     pub fn create_volume<'a>(
         self: &'a Arc<Self>,
         caller: &'a Caller,

@@ -302,7 +302,7 @@ impl Executor {
         let tasks = self.log.stale().output_count(&group);
         self.storage.fetch_outputs(group).await?;
         tracing::info!(file = %File::Outputs(group.job), kind = %Kind::Outputs, "stored a copy");
-        // A holder that has lost its outputs is still listed, and the cluster may be too old for the step.
+        // A holder that has lost its outputs is still listed.
         if self.log.stale().output_holders(&group).contains(&self.node) {
             return Ok(true);
         }

@@ -52,7 +52,7 @@ impl Server {
     /// Checks that the cluster can be used.
     ///
     /// # Errors
-    /// Fails if it is unreachable, too old, or refuses this user.
+    /// Fails if it is unreachable, or refuses this user.
     pub async fn connect(client: Client, settings: Settings) -> Result<Self, ClientError> {
         client.records("docker/probe").await?;
         Ok(Self(Arc::new(Engine::new(client, settings))))

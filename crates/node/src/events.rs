@@ -57,9 +57,7 @@ pub struct Range {
     pub until_us: u64,
     /// Only events of this tenant and of nodes.
     pub tenant: Option<String>,
-    /// Whether to delay the response until the node has an event after `after_us`, and to extend the range to that moment. Released
-    /// versions ignore it.
-    #[serde(default)]
+    /// Whether to delay the response until the node has an event after `after_us`, and to extend the range to that moment.
     pub waits: bool,
 }
 

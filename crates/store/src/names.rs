@@ -57,7 +57,6 @@ struct NameFile {
     data_bytes: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     origin: Option<String>,
-    /// Releases that do not know this field ignore it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     stamp: Option<String>,
 }

@@ -17,7 +17,7 @@ use crate::StoreError;
 use crate::directory::{Directory, TEMPORARY};
 use crate::tenant::Common;
 
-/// No tenant can have this name, so releases without notes ignore it.
+/// No tenant can have this name.
 const DIRECTORY: &str = "NOTES";
 const FILE_BYTES_MAX: usize = 256 << 20;
 

@@ -64,7 +64,7 @@ impl Quotas {
     /// Replaces the quota of a tenant, or the default quota. Whatever already exceeds it keeps running.
     ///
     /// # Errors
-    /// Fails if a limit is out of range, a node is too old, or there is no quorum.
+    /// Fails if a limit is out of range, or there is no quorum.
     pub async fn set_quota(&self, tenant: Option<Tenant>, quota: wire::Quota) -> Result<(), OperationError> {
         let wire::Quota { machines, memory_bytes, vcpus, stored_bytes, builds, requests_per_second, share_percent } = quota;
         if requests_per_second == Some(0) || share_percent.is_some_and(|percent| !(1..=100).contains(&percent)) {

@@ -37,7 +37,7 @@ impl RecordStore {
     /// Makes all changes, or none. Returns `false` if a record does not have the expected value.
     ///
     /// # Errors
-    /// Fails if a limit is exceeded, a node is too old, or there is no quorum.
+    /// Fails if a limit is exceeded, or there is no quorum.
     pub async fn change_records(&self, caller: &Caller, changes: Vec<wire::RecordChange>) -> Result<bool, OperationError> {
         let is_valid = |change: &wire::RecordChange| {
             (1..=KEY_BYTES_MAX).contains(&change.key.len())

@@ -55,7 +55,7 @@ impl SecretStore {
     /// Stores or replaces a secret. Its name may begin with `TENANT/`.
     ///
     /// # Errors
-    /// Fails if the request is invalid, the tenant has too many secrets, a node is too old, or there is no quorum.
+    /// Fails if the request is invalid, the tenant has too many secrets, or there is no quorum.
     pub async fn set_secret(&self, caller: &Caller, given: &str, request: SecretRequest) -> Result<SecretInfo, OperationError> {
         let (tenant, name) = parse_name(caller, given)?;
         let SecretRequest { value, hosts, header, prefix, allow_http, metadata } = request;

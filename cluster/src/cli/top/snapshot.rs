@@ -248,6 +248,7 @@ pub(super) mod tests {
         json!({
             "id": id(number), "name": name, "address": "192.0.2.1:7117", "life": life, "role": "voter", "votes": true,
             "is_cordoned": false, "is_draining": number == 2, "capacity": room(20 << 30, 10_000), "taken": room(5 << 30, 7), "images": 1,
+            "in_use": room(5 << 30, 7),
         })
     }
 

@@ -52,7 +52,7 @@ fn real_only_changed_steps_are_repeated_and_the_template_is_ready() {
     node.json(&["store", "gc"]);
     // Another size starts the command again, as the image's user.
     let resized =
-        in_fork(&node, &["app", "--memory", "256MiB"], "free -m | awk '/Mem/ { print ($2 > 200) }'; pidof sleep | wc -w");
+        in_fork(&node, &["app", "--ram", "256MiB"], "free -m | awk '/Mem/ { print ($2 > 200) }'; pidof sleep | wc -w");
     assert_eq!((resized.as_str(), node.machines().len()), ("1\n1", 0));
 
     // Links lead to directories that do not exist yet, and inner mounts are named first.
@@ -148,7 +148,7 @@ fn real_forced_builds_keep_their_own_steps_and_a_warm_up_can_be_cancelled() {
     );
     assert_eq!(seen, "x\nBZh\ntext\n12\n/data\n/of-base\n/repo/one/two/p.json");
 
-    assert!(node.cli(&["fork", "app", "--memory", "8MiB"]).err.contains("give the machine more memory"));
+    assert!(node.cli(&["fork", "app", "--ram", "8MiB"]).err.contains("give the machine more memory"));
     let said = node.cli(&["run", "-n", "2", "--template", "docker://127.0.0.1:1/a:{index}", "--", "true"]);
     assert!(said.out.is_empty() && said.err.contains("farfork cluster init"), "{said:?}");
 

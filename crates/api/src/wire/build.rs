@@ -195,8 +195,7 @@ pub struct Built {
     /// The container image's user, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// Settings of the container image or Dockerfile, as the `config` object of the OCI image specification. Nodes of earlier
-    /// versions omit it.
+    /// Settings of the container image or Dockerfile, as the `config` object of the OCI image specification.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Object>)]
     pub config: Option<serde_json::Value>,

@@ -1,4 +1,4 @@
-//! The encoding of an object's kind in its name. Released versions know stored objects only by these names, in the log and in
+//! The encoding of an object's kind in its name. Stored objects have only these names, in the log and in
 //! the store, so they cannot change. No other module builds or parses them.
 //!
 //! | kind | name |

@@ -167,11 +167,10 @@ fn template_is_copied_until_enough_nodes_hold_it() {
 }
 
 #[test]
-fn copies_go_to_open_nodes_with_a_store_and_space_and_to_other_zones() {
+fn copies_go_to_open_nodes_with_space_and_to_other_zones() {
     let mut cluster = Cluster::with_stores(5, 9);
     cluster.run(Command::Cordon { node: node(2), is_cordoned: true }).unwrap();
     cluster.label(3, STORE_FREE, &(GIB - 1).to_string());
-    cluster.register(6, 1, 10, &[]).unwrap();
     let mut facts = node_facts(7, 10);
     (facts.profile, facts.labels) = (profile(2), BTreeMap::from([(TEMPLATE_COPIES.to_owned(), "2".to_owned())]));
     cluster.run(Command::Register { node: node(7), incarnation: 1, facts, images: Vec::new() }).unwrap();
@@ -197,11 +196,10 @@ fn related_templates_are_copied_to_the_same_node() {
 #[test]
 fn only_templates_that_lack_a_copy_may_be_read_for_copying() {
     let mut cluster = Cluster::with_stores(3, 2);
-    cluster.register(4, 1, 10, &[]).unwrap();
     cluster.add_image(2, 1).unwrap();
     let may = |cluster: &Cluster, image, reader| Catalog::of(&cluster.state).may_copy(&key(image), node(reader));
     assert!(may(&cluster, 1, 3));
-    assert!(!may(&cluster, 1, 4) && !may(&cluster, 1, 9), "a node without a store, and a stranger");
+    assert!(!may(&cluster, 1, 9), "a stranger");
     assert!(!may(&cluster, 2, 3), "not a template");
     cluster.announce(node(2));
     assert!(!may(&cluster, 1, 3));
@@ -240,11 +238,6 @@ fn drain_moves_stored_templates_from_disk_to_disk() {
         cluster.announce(node(2));
         assert_eq!(cluster.orders(), [Command::LetGo { key: key(1), node: node(1) }]);
     }
-    // A node without a store gets the image in the same way as from earlier versions.
-    let mut cluster = Cluster::with_stores(1, 2);
-    cluster.register(2, 1, 10, &[]).unwrap();
-    cluster.drain(1, true);
-    assert_eq!(cluster.orders(), [Command::Open { key: key(1), node: node(2), sources: vec![node(1)] }]);
 }
 
 #[test]

@@ -104,7 +104,7 @@ impl Nodes {
             version: node.facts.labels.get(VERSION).cloned(),
             drain_waits_for: match draining.get(id) {
                 Some(facts) if !facts.drain_waits_for.is_empty() => facts.drain_waits_for.clone(),
-                // The node does not respond, is too old to report causes, or has not learned of its drain yet.
+                // The node does not respond, or has not learned of its drain yet.
                 _ => waits_for_in_state(&state, *id, &caller),
             },
         };

@@ -129,29 +129,35 @@ fn payload_round_trips_and_malformed_bytes_are_rejected() {
     assert!(Payload::decode(&[&[9], &bytes[1..]].concat()).is_err());
 }
 
+/// Encodes a payload in an earlier format, which lacks this many bytes of empty parts at the end.
+fn in_format(format: u8, payload: &Payload, lacking_bytes: usize) -> Vec<u8> {
+    let newest = payload.encode();
+    [&[format], &newest[1..newest.len() - lacking_bytes]].concat()
+}
+
 #[test]
-fn task_numbers_need_format_3_and_one_number_for_each_task() {
+fn task_numbers_are_read_from_format_3_and_need_one_number_for_each_task() {
     let mut numbered = Payload { task_numbers: vec![7, 9], ..exec(&["cmd", "{index}"], Inputs::Count(2)) };
-    assert_eq!(numbered.encode()[0], 3);
+    assert_eq!(Payload::decode(&in_format(3, &numbered, 4)).unwrap(), numbered);
     assert_eq!(Payload::decode(&numbered.encode()).unwrap(), numbered);
     numbered.task_numbers.pop();
     assert!(Payload::decode(&numbered.encode()).is_err());
 }
 
 #[test]
-fn rate_limits_need_format_4() {
+fn rate_limits_are_read_from_format_4() {
     let rate_limits =
         RateLimits { cpu_millis: Some(500), disk_bytes_per_second: None, network_bytes_per_second: Some(1 << 20) };
     let limited = Payload { rate_limits, ..exec(&["cmd"], Inputs::Count(2)) };
-    assert_eq!(limited.encode()[0], 4);
+    assert_eq!(Payload::decode(&in_format(4, &limited, 1)).unwrap(), limited);
     assert_eq!(Payload::decode(&limited.encode()).unwrap(), limited);
 }
 
 #[test]
-fn volumes_need_format_5() {
+fn volumes_are_the_last_part_of_format_5() {
     let plain = exec(&["cmd"], Inputs::Count(2));
     let mounted = Payload { volumes: vec!["data:/d:cow".parse().unwrap()], ..plain.clone() };
-    let bytes = [&[5], &plain.encode()[1..], &[0; 8][..], b"\x01\x04data\x02/d\x01"].concat();
+    let bytes = [&in_format(5, &plain, 1)[..], b"\x01\x04data\x02/d\x01"].concat();
     assert_eq!(mounted.encode(), bytes);
     assert_eq!(Payload::decode(&bytes).unwrap(), mounted);
 }

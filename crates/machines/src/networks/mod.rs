@@ -113,7 +113,7 @@ impl Networks {
     /// Creates a network. Its name may begin with `TENANT/`.
     ///
     /// # Errors
-    /// Fails if the name is invalid or taken, a node is too old, or there is no quorum.
+    /// Fails if the name is invalid or taken, or there is no quorum.
     pub async fn create_network(
         &self,
         caller: &Caller,

@@ -76,7 +76,7 @@ impl Volumes {
     /// Checks that a volume can be created, and returns its full name.
     ///
     /// # Errors
-    /// Fails if the name is taken, the size is invalid, the quota is exceeded, or a node is too old for volumes.
+    /// Fails if the name is taken, the size is invalid, or the quota is exceeded.
     pub async fn check_creatable(
         &self,
         caller: &Caller,

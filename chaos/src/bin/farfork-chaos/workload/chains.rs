@@ -68,9 +68,7 @@ enum Leftover {
 impl Workload {
     /// Plans a round's chain. It has checkpoints only if `may_add_data`, since each has a single copy at first.
     pub(crate) fn plan_chain(&self, round: u32, mut rng: Rng, may_add_data: bool) -> Chain {
-        // A node that is too old for volumes is too old for checkpoints, and may not accept a node's name in a fork.
-        let is_supported = self.volume.lock().is_some();
-        let is_long = is_supported && round.is_multiple_of(LONG_EVERY);
+        let is_long = round.is_multiple_of(LONG_EVERY);
 
         Chain {
             template: self.any_template(&mut rng).name,
@@ -78,7 +76,7 @@ impl Workload {
             has_generations: rng.bool(),
             has_checkpoints: may_add_data,
             steps_before_faults: if is_long { STEPS_BEFORE_FAULTS } else { 0 },
-            steps_during_faults: if is_supported { STEPS_DURING_FAULTS } else { 0 },
+            steps_during_faults: STEPS_DURING_FAULTS,
             rng,
             tip: None,
             unchecked: None,
@@ -212,10 +210,7 @@ impl Machine {
 /// Removes the checkpoints that a run's chains have left, including those whose requests failed after they were recorded.
 pub(super) async fn remove_checkpoints(cluster: &Cluster, run: &str) -> Result<(), Failure> {
     let client = &cluster.hosts[0].client;
-    let objects = match client.get::<ObjectsAnswer>("/v1/store/objects").await {
-        Err(error) if error.body().code == "UNKNOWN_ROUTE" => return Ok(()),
-        listed => listed?.value.objects,
-    };
+    let objects = client.get::<ObjectsAnswer>("/v1/store/objects").await?.value.objects;
     let references = objects.into_iter().flat_map(|object| object.references);
     let machines: BTreeSet<String> =
         references.filter(|reference| reference.kind == "checkpoint_of").map(|reference| reference.name).collect();

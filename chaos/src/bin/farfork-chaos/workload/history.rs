@@ -26,10 +26,6 @@ impl Workload {
         [from, to]: [usize; 2],
         recovery: &Recovery,
     ) -> Result<(), Failure> {
-        // A node that is too old for volumes is too old for this.
-        if self.volume.lock().is_none() {
-            return Ok(());
-        }
         let machine = fork(cluster, from, &template.name, from).await?;
         let written = exec(cluster, from, &machine, WRITE).await?;
         let branches = fork_from(cluster, from, ForkSource::Machine(machine.clone()), to, 1, Vec::new()).await?;

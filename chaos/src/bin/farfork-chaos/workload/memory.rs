@@ -56,12 +56,10 @@ impl Workload {
     }
 }
 
-/// Pages a machine out, unless its node is too old for that.
 async fn page_out(cluster: &Cluster, host: usize, machine: &str) -> Result<(), Failure> {
     let path = format!("/v1/machines/{machine}/page-out");
     match timeout(FORK_TIMEOUT, cluster.hosts[host].client.post::<MachineAnswer>(&path, &())).await {
-        Ok(Err(error)) if error.body().code != "UNKNOWN_ROUTE" => Err(error.into()),
-        Ok(_) => Ok(()),
+        Ok(outcome) => Ok(outcome.map(drop)?),
         Err(_) => Err(Failure::Violation(format!("paging out timed out after {} s", FORK_TIMEOUT.as_secs()))),
     }
 }

@@ -51,8 +51,7 @@ pub(crate) struct Workload {
     ended: Mutex<Option<jobs::Ended>>,
     /// Snapshots that must survive this round's collection.
     survivors: Mutex<Vec<garbage::Survivor>>,
-    /// `None` if a node is too old for volumes.
-    volume: Mutex<Option<volumes::Ledger>>,
+    volume: Mutex<volumes::Ledger>,
     /// Whether all operations on this round's group have succeeded.
     has_used_group: AtomicBool,
 }

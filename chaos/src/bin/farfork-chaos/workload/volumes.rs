@@ -32,10 +32,8 @@ fn name(run: &str) -> String {
 
 async fn show(cluster: &Cluster, host: usize, run: &str) -> Result<Option<Volume>, Failure> {
     let listing = timeout(SETTLE_TIMEOUT, cluster.hosts[host].client.get::<VolumesAnswer>("/v1/volumes")).await;
-    match listing.map_err(|_| Failure::Violation("listing volumes timed out".to_owned()))? {
-        Err(error) if error.body().code == "UNKNOWN_ROUTE" => Ok(None),
-        listed => Ok(listed?.value.volumes.into_iter().find(|volume| volume.name == name(run))),
-    }
+    let listed = listing.map_err(|_| Failure::Violation("listing volumes timed out".to_owned()))??;
+    Ok(listed.value.volumes.into_iter().find(|volume| volume.name == name(run)))
 }
 
 pub(super) async fn remove(cluster: &Cluster, run: &str) -> Result<(), Failure> {
@@ -54,9 +52,6 @@ impl Workload {
         writes_on: usize,
         reads_on: usize,
     ) -> Result<(), Failure> {
-        if self.volume.lock().is_none() {
-            return Ok(());
-        }
         self.kill_writer(cluster, writes_on).await?;
         let start = async |from: ForkSource, asked: usize, on: usize, mode: Option<VolumeMode>| {
             let mounts = mode.map(|mode| VolumeMount { name: name(&self.run), path: "/v".to_owned(), mode });
@@ -66,12 +61,12 @@ impl Workload {
         let from = || ForkSource::Template(template.name.clone());
         let writer = start(from(), writes_on, writes_on, Some(VolumeMode::Rw)).await?;
         let added = exec(cluster, writes_on, &writer, ADD).await?;
-        self.volume.lock().iter_mut().for_each(|ledger| ledger.flushed.push(added.trim().to_owned()));
+        self.volume.lock().flushed.push(added.trim().to_owned());
         let reader = start(from(), reads_on, reads_on, Some(VolumeMode::Cow)).await?;
         let private = exec(cluster, reads_on, &reader, ADD).await?;
         let branch = start(ForkSource::Machine(reader.clone()), reads_on, writes_on, None).await?;
         let read = exec(cluster, writes_on, &branch, READ).await?;
-        let flushed = self.volume.lock().clone().unwrap_or_default().flushed;
+        let flushed = self.volume.lock().flushed.clone();
         if let Some(lost) =
             flushed.iter().map(String::as_str).chain([private.trim()]).find(|line| !read.lines().any(|read| read == *line))
         {
@@ -92,29 +87,18 @@ impl Workload {
         Ok(())
     }
 
-    /// Creates the volume, unless a node is too old. The run's templates would then be too old as well, so this is not retried.
     pub(super) async fn create_volume(&self, cluster: &Cluster) -> Result<(), Failure> {
         let created = cluster.command(0, &["volume", "create", &name(&self.run), "--size", "128MiB"], SETTLE_TIMEOUT).await;
         let created = created.map_err(|error| Failure::Violation(format!("`farfork volume create`: {error:#}")))?;
-        let said = String::from_utf8_lossy(&created.stderr);
-        if created.status.success() {
-            *self.volume.lock() = Some(Ledger::default());
-        } else if ["UNKNOWN_ROUTE", "does not support volumes", "unrecognized subcommand"]
-            .iter()
-            .any(|cause| said.contains(cause))
-        {
-            eprintln!("volumes are not tested: a node is too old for them");
-        } else {
-            return Err(Failure::Refused(format!("volume create: {said}")));
+        if !created.status.success() {
+            return Err(Failure::Refused(format!("volume create: {}", String::from_utf8_lossy(&created.stderr))));
         }
+
         self.settle_volume(cluster).await
     }
 
     /// Waits until the volume has no writer and two copies.
     pub(super) async fn settle_volume(&self, cluster: &Cluster) -> Result<(), Failure> {
-        if self.volume.lock().is_none() {
-            return Ok(());
-        }
         self.kill_writer(cluster, 0).await?;
         let began = Instant::now();
         loop {
@@ -128,12 +112,15 @@ impl Workload {
                 _ => sleep(Duration::from_millis(200)).await,
             }
         }
-        self.volume.lock().iter_mut().for_each(|ledger| ledger.replicated = ledger.flushed.len());
+
+        let mut ledger = self.volume.lock();
+        ledger.replicated = ledger.flushed.len();
         Ok(())
     }
 
     /// After a node has lost its data, forgets the files that only this node may have had.
     pub(super) fn allow_volume_rollback(&self) {
-        self.volume.lock().iter_mut().for_each(|ledger| ledger.flushed.truncate(ledger.replicated));
+        let ledger = &mut *self.volume.lock();
+        ledger.flushed.truncate(ledger.replicated);
     }
 }
