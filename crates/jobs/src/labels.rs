@@ -69,7 +69,10 @@ mod tests {
     #[test]
     fn jobs_require_only_the_features_that_they_use() {
         let node = |names: &[&str]| names.iter().copied().map(label).collect::<BTreeMap<_, _>>();
-        let (offline, routed, nat) = (node(&[]), node(&[NETWORK]), node(&[NETWORK, NAT]));
+        let offline = node(&[]);
+        let routed = node(&[NETWORK]);
+        let nat = node(&[NETWORK, NAT]);
+
         let job = |options| Payload { options, ..payload(Work::Exec(vec!["true".to_owned()]), Inputs::Count(1)) };
         let network = job(Options { network: true, ..Options::default() });
         let filtered = job(Options { network: true, egress: Some(Rules::default()), ..Options::default() });

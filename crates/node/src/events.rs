@@ -133,7 +133,8 @@ impl EventLog {
     fn read(&self, range: &Range) -> Page {
         let clock_us = self.advance(range.until_us);
         let inner = self.inner.lock();
-        let (started_us, last_us) = (self.started_us, *self.last_us.borrow());
+        let started_us = self.started_us;
+        let last_us = *self.last_us.borrow();
         let clock_us = clock_us.max(inner.clock_us);
         let mut page = Page { events: Vec::new(), until_us: range.until_us, evicted_us: 0, started_us, clock_us, last_us };
         let is_visible = |tenant: &Option<String>| tenant.is_none() || range.tenant.is_none() || *tenant == range.tenant;

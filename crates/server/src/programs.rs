@@ -45,7 +45,7 @@ pub(crate) async fn exec(
     PathText(id): PathText,
     LargeJsonBody(request, turn): LargeJsonBody<ExecRequest>,
 ) -> Result<Response, ApiError> {
-    // Large requests are refused before the first wait, so the turn is not held while a guest is slow.
+    // Release the slot for large bodies now, because a guest may be slow. `exec` limits what stays in memory.
     drop(turn);
 
     let (encoding, stream, max_bytes) = (request.encoding, request.stream, request.max_output_bytes);

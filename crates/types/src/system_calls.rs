@@ -1,8 +1,8 @@
 //! The system calls that every jailed thread may make: those of workers, the router and the helper that unpacks images.
 //!
-//! Which of these calls the standard library and the C library make changes from version to version, so all are allowed
-//! whether or not today's versions make them. A call belongs here only if, with any arguments, it affects nothing but the calling
-//! process, creates no thread, file descriptor or mapping, and changes no guest memory that the process could not write anyway.
+//! Each version of the standard library and the C library uses a different subset of these calls, so all are allowed. A call
+//! belongs here only if, with any arguments, it affects nothing but the calling process, creates no thread, file descriptor or
+//! mapping, and changes no guest memory that the process could not write anyway.
 
 pub use syscalls::x86_64::Sysno;
 

@@ -189,7 +189,11 @@ impl<'a> Follower<'a> {
     ) -> Result<(), CliError> {
         /// A finished job's missing results count as lost after this many streams in a row bring no new result.
         const EMPTY_MAX: u32 = 3;
-        let (mut seen, mut retries, mut empty) = (self.seen_none(tasks)?, Retries::new(self.timeouts.follow), 0);
+
+        let mut seen = self.seen_none(tasks)?;
+        let mut retries = Retries::new(self.timeouts.follow);
+        let mut empty = 0;
+
         while let Some(first) = seen.first_missing() {
             let before = seen.count();
             match self.read_results(true, first, &mut seen, &mut retries, &mut take).await {
@@ -226,7 +230,9 @@ impl<'a> Follower<'a> {
         tasks: u32,
         mut take: impl FnMut(&[u8], ResultHeader) -> Result<(), CliError>,
     ) -> Result<(), CliError> {
-        let (mut seen, mut retries) = (self.seen_none(tasks)?, Retries::new(self.timeouts.follow));
+        let mut seen = self.seen_none(tasks)?;
+        let mut retries = Retries::new(self.timeouts.follow);
+
         loop {
             let first = seen.first_missing().unwrap_or(0);
             match self.read_results(false, first, &mut seen, &mut retries, &mut take).await {

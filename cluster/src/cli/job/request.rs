@@ -24,7 +24,8 @@ impl Spec {
             .inputs
             .ok_or_else(|| missing("inputs", "no tasks are given: add -n, --inputs, --input, --range, --jsonl or --csv"))?;
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let (network, egress) = (self.network.unwrap_or(false), Egress::of_lists(self.allow, self.deny));
+        let network = self.network.unwrap_or(false);
+        let egress = Egress::of_lists(self.allow, self.deny);
         if egress.is_some() && !network {
             return Err(missing("network", "--allow and --deny need --network").into());
         }

@@ -255,7 +255,8 @@ mod tests {
     fn files(archive: &[u8]) -> Vec<(String, Vec<u8>)> {
         let mut archive = tar::Archive::new(archive);
         let files = archive.entries().unwrap().map(|entry| {
-            let (mut entry, mut content) = (entry.unwrap(), Vec::new());
+            let mut entry = entry.unwrap();
+            let mut content = Vec::new();
             entry.read_to_end(&mut content).unwrap();
             (entry.path().unwrap().display().to_string(), content)
         });

@@ -122,7 +122,10 @@ fn copy_goes_to_another_zone_and_the_surplus_one_is_trimmed() {
 
 #[test]
 fn image_of_a_checkpoint_expires_without_its_record() {
-    let (mut cluster, tenant, id) = (Cluster::with_stores(2, 1), Tenant::default(), Uuid::max());
+    let mut cluster = Cluster::with_stores(2, 1);
+    let tenant = Tenant::default();
+    let id = Uuid::max();
+
     cluster.name(names::checkpoint(&tenant, id).name.as_str());
     let expire = |delay| [Step { action: Action::Expire(tenant.clone(), id), nodes: Vec::new(), delay }];
     assert_eq!(
