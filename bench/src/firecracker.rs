@@ -5,7 +5,7 @@ use std::io::Write;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -16,6 +16,7 @@ use vm::{Backend, Class, Host};
 use crate::console::{Console, INIT, TIMEOUT, read_until};
 use crate::failover::eventually;
 use crate::first_output::FORK_MIB;
+use crate::process::Process;
 use crate::rival::{Rival, TAP};
 use crate::{http, linux};
 
@@ -42,7 +43,7 @@ pub(crate) struct AgentGuest {
 
 /// A Firecracker process.
 pub(crate) struct Guest {
-    process: Child,
+    process: Process,
     console: Console,
     api: Option<UnixStream>,
     directory: tempfile::TempDir,
@@ -163,7 +164,7 @@ impl Guest {
         command.args(["--level", "Error", "--api-sock"]).arg(directory.path().join("api"));
         let mut process = command.stdin(Stdio::piped()).stdout(OwnedFd::from(theirs)).spawn()?;
         let console = Console::new(process.stdin.take().context("Firecracker has no stdin")?, output)?;
-        Ok(Self { process, console, api: None, directory })
+        Ok(Self { process: Process(process), console, api: None, directory })
     }
 
     /// Boots the guest. Only one with a tap may write to its disk.
@@ -202,12 +203,5 @@ impl Guest {
 
     fn request(&mut self, method: &str, path: &str, body: &Value) -> Result<()> {
         http::request(self.api.as_mut().context("Firecracker has not started yet")?, method, path, &body.to_string()).map(drop)
-    }
-}
-
-impl Drop for Guest {
-    fn drop(&mut self) {
-        self.process.kill().unwrap_or_default();
-        self.process.wait().map(drop).unwrap_or_default();
     }
 }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use procfs::{Current, CurrentSI, KernelStats, Meminfo};
 use rustix::fs::Advice;
+use walkdir::WalkDir;
 
 /// Time for a node to release what it no longer needs. It checks once a second.
 const RELEASE_DELAY: Duration = Duration::from_millis(1200);
@@ -87,15 +88,11 @@ pub(crate) fn write_and_sync(bytes: u64) -> Result<Duration> {
 
 /// Lists the files of the store in a data directory, except those that are being written.
 fn store_files(data: &Path) -> Result<Vec<PathBuf>> {
-    let (mut files, mut directories) = (Vec::new(), vec![data.join("store")]);
-    while let Some(directory) = directories.pop() {
-        for entry in std::fs::read_dir(&directory).with_context(|| format!("listing {}", directory.display()))? {
-            let entry = entry?;
-            if entry.file_type()?.is_dir() {
-                directories.push(entry.path());
-            } else if entry.path().extension().is_none_or(|extension| extension != "tmp") {
-                files.push(entry.path());
-            }
+    let mut files = Vec::new();
+    for entry in WalkDir::new(data.join("store")) {
+        let entry = entry?;
+        if !entry.file_type().is_dir() && entry.path().extension().is_none_or(|extension| extension != "tmp") {
+            files.push(entry.into_path());
         }
     }
     Ok(files)

@@ -21,6 +21,7 @@ mod linux;
 mod local;
 mod node;
 mod peers;
+mod process;
 mod proof;
 mod qemu;
 mod remote;

@@ -4,13 +4,14 @@
 use std::io::Write;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::process::{ChildStdin, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
 use crate::console::{Console, INIT, TIMEOUT, read_until};
 use crate::first_output::FORK_MIB;
+use crate::process::Process;
 use crate::rival::{Rival, TAP};
 
 /// The kernel command line of farfork's guests without the device options.
@@ -18,7 +19,7 @@ const COMMAND_LINE: &str = "console=ttyS0 reboot=k panic=-1 tsc=reliable no_time
 
 /// A QEMU process.
 pub(crate) struct Guest {
-    process: Child,
+    process: Process,
     monitor: ChildStdin,
     responses: ChildStdout,
     listener: UnixListener,
@@ -65,7 +66,7 @@ impl Guest {
             .spawn()?;
         let (monitor, responses) =
             (process.stdin.take().context("QEMU has no stdin")?, process.stdout.take().context("QEMU has no stdout")?);
-        Ok(Self { process, monitor, responses, listener, console: None, _directory: directory })
+        Ok(Self { process: Process(process), monitor, responses, listener, console: None, _directory: directory })
     }
 
     /// Boots a guest. Also returns the time from its first instruction until the shell's prompt.
@@ -185,12 +186,5 @@ impl Rival for Qemu<'_> {
         let tap = format!("tap,id=net,ifname={TAP},script=no,downscript=no,vnet_hdr=on");
         command.args(["-netdev", &tap, "-device", "virtio-net-device,netdev=net"]);
         Ok(Guest::boot(command, &self.machine(rootfs, true))?.0)
-    }
-}
-
-impl Drop for Guest {
-    fn drop(&mut self) {
-        self.process.kill().unwrap_or_default();
-        self.process.wait().map(drop).unwrap_or_default();
     }
 }

@@ -25,6 +25,8 @@ pub enum Behavior {
     Pass,
     /// Closes each connection as soon as it carries data.
     Down,
+    /// Discards all data, and leaves the connections open.
+    Silent,
     /// Inverts one byte in each piece of a response body. Headers and requests stay intact.
     Corrupt,
 }
@@ -44,8 +46,12 @@ struct Shared {
 }
 
 /// A listener of a [`Proxy`]. Dropping it closes the listener; open connections continue.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref)]
 pub struct Listening {
+    #[deref]
+    proxy: Proxy,
+    /// The address on which it listens.
+    pub address: SocketAddr,
     _alive: Arc<()>,
 }
 
@@ -64,6 +70,7 @@ impl Proxy {
     /// If the listener cannot be made non-blocking.
     pub fn serve(&self, listener: TcpListener) -> io::Result<Listening> {
         listener.set_nonblocking(true)?;
+        let address = listener.local_addr()?;
         let alive = Arc::new(());
         let (proxy, watched) = (self.clone(), Arc::downgrade(&alive));
         thread::spawn(move || {
@@ -76,7 +83,7 @@ impl Proxy {
                 }
             }
         });
-        Ok(Listening { _alive: alive })
+        Ok(Listening { proxy: self.clone(), address, _alive: alive })
     }
 
     /// Sets the behavior, also for open connections.
@@ -129,6 +136,10 @@ impl Proxy {
             if behavior == Behavior::Down {
                 self.0.faults.fetch_add(1, Ordering::Relaxed);
                 return Ok(());
+            }
+            if behavior == Behavior::Silent {
+                // After a gap, the rest of the connection would be garbage.
+                return io::copy(&mut from, &mut io::sink()).map(drop);
             }
             if is_response {
                 if behavior == Behavior::Corrupt && corrupt(piece) {

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::net::Ipv4Addr;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -14,6 +14,7 @@ use crate::daemon::Daemon;
 use crate::failover::eventually;
 use crate::first_output::{echo_hostname, keep};
 use crate::linux;
+use crate::process::Process;
 use crate::report::{Report, Row, Samples, announce};
 
 /// Time in which the node replaces what a fork has used.
@@ -44,7 +45,8 @@ for round in range(rounds):
 
 /// `strace`, attached to some processes and their future children.
 struct Strace {
-    process: Child,
+    /// Killed on drop, since `strace` that is asked to exit waits for every tracee to stop, without a timeout.
+    _process: Process,
     output: tempfile::NamedTempFile,
 }
 
@@ -53,7 +55,7 @@ impl Strace {
         let (mut command, output) = (Command::new("strace"), tempfile::NamedTempFile::new()?);
         command.args(["-f", "-qq", "-y", "-o"]).arg(output.path()).args(options).stdin(Stdio::null());
         command.args(pids.iter().map(|pid| format!("--attach={pid}")));
-        let strace = Self { process: command.spawn().context("starting strace")?, output };
+        let strace = Self { _process: Process(command.spawn().context("starting strace")?), output };
         let is_traced = |task: fs::DirEntry| {
             fs::read_to_string(task.path().join("status")).is_ok_and(|text| !text.contains("TracerPid:\t0"))
         };
@@ -73,13 +75,6 @@ impl Strace {
     /// Returns the number of traced calls so far that contain all these texts.
     fn count(&self, texts: &[&str]) -> Result<usize> {
         Ok(self.text()?.lines().filter(|line| texts.iter().all(|text| line.contains(text))).count())
-    }
-}
-
-impl Drop for Strace {
-    fn drop(&mut self) {
-        // The kernel detaches it. Asked to exit, `strace` would wait for every tracee to stop, without a timeout.
-        self.process.kill().and_then(|()| self.process.wait()).map(drop).unwrap_or_default();
     }
 }
 

@@ -14,7 +14,7 @@ use std::io::Read;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -23,6 +23,7 @@ use vm::pool::Memory;
 
 use super::guest::{self, MEMORY_MIB};
 use crate::http;
+use crate::process::Process;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const MEMORY_BACKED: &str = "/dev/shm";
@@ -55,7 +56,7 @@ pub(crate) struct Snapshot {
 
 /// A running VMM process, which is killed on drop.
 pub(crate) struct Restored {
-    process: Child,
+    process: Process,
     console: UnixStream,
     api: Option<UnixStream>,
 }
@@ -233,7 +234,7 @@ impl Snapshot {
         let errors = OwnedFd::from(theirs.try_clone()?);
         let command = command.args(arguments).stdin(Stdio::null()).stdout(OwnedFd::from(theirs)).stderr(errors);
         let process = command.spawn().with_context(|| format!("starting {}", self.program.display()))?;
-        Ok(Restored { process, console, api: None })
+        Ok(Restored { process: Process(process), console, api: None })
     }
 }
 
@@ -282,12 +283,5 @@ impl Restored {
             output.extend(&part[..read]);
         }
         Ok(())
-    }
-}
-
-impl Drop for Restored {
-    fn drop(&mut self) {
-        self.process.kill().unwrap_or_default();
-        self.process.wait().map(drop).unwrap_or_default();
     }
 }

@@ -19,7 +19,6 @@ mod plots;
 mod tables;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -90,18 +89,13 @@ pub(crate) struct Row {
 }
 
 /// Description of the guest that a row measured.
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, derive_more::Display)]
+#[display("{name}, {memory_mib} MiB, {cpu}")]
 pub(crate) struct Guest {
     pub(crate) name: String,
     pub(crate) memory_mib: u64,
     /// The CPU back end that ran the guest.
     pub(crate) cpu: String,
-}
-
-impl fmt::Display for Guest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}, {} MiB, {}", self.name, self.memory_mib, self.cpu)
-    }
 }
 
 /// Samples in microseconds, sorted.

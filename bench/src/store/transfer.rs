@@ -1,7 +1,7 @@
 //! Row D8: the first output on a node that has never seen the image, which it reads over a link of 1 Gbit/s.
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -15,6 +15,7 @@ use crate::daemon::Daemon;
 use crate::failover::{Nodes, eventually};
 use crate::first_output::echo_hostname;
 use crate::host::mib;
+use crate::process::Process;
 use crate::report::{Report, announce};
 use crate::{linux, remote};
 
@@ -108,15 +109,6 @@ fn trust(node: &mut Daemon, other: &mut Daemon) -> Result<()> {
     node.request("POST", "/v1/trust", &json!({"certificate": certificate["pem"]}).to_string()).map(drop)
 }
 
-/// A registry process, which is killed on drop.
-struct Registry(Child);
-
-impl Drop for Registry {
-    fn drop(&mut self) {
-        drop(self.0.kill().and_then(|()| self.0.wait()));
-    }
-}
-
 /// Pulls from Debian's `docker-registry` on loopback. The clock starts before the pull. The control waits for the whole image, and
 /// then forks.
 fn from_registry(lab: &Lab) -> Result<Result<Vec<Sample>, String>> {
@@ -132,7 +124,7 @@ fn from_registry(lab: &Lab) -> Result<Result<Vec<Sample>, String>> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
             return Ok(Err("docker-registry is not installed".into()));
         }
-        child => Registry(child?),
+        child => Process(child?),
     };
     eventually("the registry listens", || {
         ensure!(registry.0.try_wait()?.is_none(), "docker-registry has exited");

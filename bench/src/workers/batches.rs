@@ -61,7 +61,7 @@ fn unprepared(
     (count, rounds): (u32, u32),
     reach_ms: f64,
 ) -> Result<()> {
-    let pools = [pool(jail, 0)?, pool(&Jail::without(Mechanism::ALL), 0)?, super::pool_of_few_builders(jail)?];
+    let pools = [pool(jail, 0)?, pool(&Jail::without(Mechanism::ALL.to_vec()), 0)?, super::pool_of_few_builders(jail)?];
     let image = half_full(&pools[0], MIB)?;
     let mut times = [Vec::new(), Vec::new(), Vec::new()];
     for _ in 0..rounds {

@@ -23,7 +23,7 @@ const LEFT_OUT: [(&str, &[Mechanism]); 4] = [
     ("control groups", &[Mechanism::ControlGroup]),
     ("seccomp", &[Mechanism::Seccomp]),
     ("namespaces", &NAMESPACES),
-    ("any jail", &Mechanism::ALL),
+    ("any jail", Mechanism::ALL),
 ];
 
 pub(super) fn run(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {

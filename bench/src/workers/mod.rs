@@ -101,7 +101,7 @@ pub(crate) fn jail_without(names: &[String]) -> Result<Jail> {
         if name == "all" {
             return Ok(Mechanism::ALL.to_vec());
         }
-        let found = Mechanism::ALL.into_iter().find(|mechanism| format!("{mechanism:?}").eq_ignore_ascii_case(name));
+        let found = Mechanism::ALL.iter().copied().find(|mechanism| format!("{mechanism:?}").eq_ignore_ascii_case(name));
         Ok(vec![found.with_context(|| format!("unknown jail mechanism {name}; expected one of {:?}", Mechanism::ALL))?])
     };
     let left_out: Vec<Vec<Mechanism>> = names.iter().map(named).collect::<Result<_>>()?;
@@ -241,7 +241,7 @@ fn single_forks(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
 /// image would add to a fork.
 fn ablations(report: &mut Report, jail: &Jail, quick: bool) -> Result<()> {
     announce("L1: without the jail, and with a hash of the image");
-    let [whole, bare] = [pool(jail, 2)?, pool(&Jail::without(Mechanism::ALL), 2)?];
+    let [whole, bare] = [pool(jail, 2)?, pool(&Jail::without(Mechanism::ALL.to_vec()), 2)?];
     let image = half_full(&whole, 512)?;
     let mut firsts = [Vec::new(), Vec::new()];
     for _ in 0..if quick { 20 } else { 200 } {

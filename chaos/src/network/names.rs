@@ -1,6 +1,5 @@
 //! Names of network namespaces, which identify the process that created them.
 
-use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process;
@@ -16,7 +15,7 @@ const DIRECTORY: &str = "/run/netns";
 const PREFIX: &str = "farfork-chaos-";
 
 /// `farfork-chaos-<pid>-<network number>-<name>`, followed by a suffix for the switch or the host.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, derive_more::Display)]
 pub(super) struct Name(String);
 
 impl Name {
@@ -45,12 +44,6 @@ impl Name {
 
     pub(super) fn path(&self) -> PathBuf {
         Path::new(DIRECTORY).join(&self.0)
-    }
-}
-
-impl fmt::Display for Name {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&self.0)
     }
 }
 

@@ -1,6 +1,5 @@
 //! Settings for how datagrams are impaired.
 
-use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -65,7 +64,7 @@ impl Impairment {
 }
 
 /// A probability from 0 (never) to 1 (always).
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, derive_more::Display)]
 pub struct Probability(f64);
 
 impl Probability {
@@ -100,12 +99,6 @@ impl FromStr for Probability {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let chance = text.parse().map_err(|_| ProbabilityError(text.to_owned()))?;
         Self::new(chance)
-    }
-}
-
-impl fmt::Display for Probability {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(formatter)
     }
 }
 

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
+use types::time::milliseconds;
 
 use super::error::CliError;
 use super::first_command::FirstCommand;
@@ -82,7 +83,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         name: terms.name.clone(),
         env: terms.variables(),
         terms: terms.into_terms(),
-        wait_ms: wait.map(super::lifetime::milliseconds),
+        wait_ms: wait.map(milliseconds),
         exec: command.into_request(context.output),
     };
     let answer = context.client.branch(&machine, &request).await?;

@@ -3,24 +3,26 @@
 use std::cell::Cell;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, Permissions};
-use std::io::{self, Read, Write};
+use std::io::{self, BufReader, Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};
 use std::process::ExitCode;
 
-use agent::archive::{pack, unpack_entry};
+use agent::archive::{Metered, pack, unpack_entry};
 use agent::protocol::{Failed, FromAgent, PIECE, ToAgent};
 use agent::sandbox::{FileOperation, FileOrder};
 use clap::Args;
 use rustix::io::Errno;
-use tokio::sync::mpsc;
+use tokio::io::AsyncWriteExt;
+use tokio::sync::oneshot;
+use tokio_util::io::SyncIoBridge;
 
 use super::destination::Destination;
 use super::error::CliError;
 use super::guest::{self, GuestError};
 use super::names;
 use super::progress::Progress;
-use super::{Context, output};
+use super::{Context, output, upload};
 
 /// The bits of a Linux file mode that give the type, and their values for a directory, a regular file and a link.
 const TYPE_MASK: u32 = 0o170_000;
@@ -128,18 +130,19 @@ async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<V
 
     guest.sender.send(&ToAgent::Put { path: path.clone() }).await?;
     let midway = |error: CliError| failed_midway(error, is_directory);
-    let (sender, mut pieces) = mpsc::channel(CHUNKS_BUFFERED);
-    let packing = tokio::task::spawn_blocking(move || {
-        let mut builder = tar::Builder::new(ChunkWriter { sender, buffer: Vec::with_capacity(PIECE) });
-        let skipped = pack(&mut builder, source, name, true)?;
-        builder.finish()?;
-        builder.get_mut().flush()?;
-        Ok(skipped)
+    let (report, skipped) = oneshot::channel();
+    let mut chunks = upload::stream(move |body| {
+        let mut builder = tar::Builder::new(body);
+        report.send(pack(&mut builder, source, name, true)?).unwrap_or_default();
+        builder.finish()
     });
-    while let Some(piece) = pieces.recv().await {
-        guest.sender.send(&ToAgent::Data(piece)).await.map_err(|error| midway(error.into()))?;
-    }
-    let packed = packing.await.map_err(io::Error::other).and_then(|packed| packed);
+    let packed = loop {
+        match chunks.recv().await.transpose() {
+            Ok(Some(chunk)) => guest.sender.send_data(&chunk).await.map_err(|error| midway(error.into()))?,
+            Ok(None) => break skipped.await.map_err(io::Error::other),
+            Err(error) => break Err(error),
+        }
+    };
     guest.sender.send(&ToAgent::DataEnd).await.map_err(|error| midway(error.into()))?;
     let answer = guest.receiver.receive().await;
     let skipped: Vec<PathBuf> = packed.map_err(input).map_err(midway)?;
@@ -185,8 +188,7 @@ async fn renamed(guest: &mut guest::Guest, path: &str, is_directory: bool) -> Re
         return Ok(None);
     }
     let order = FileOrder { user: None, path: path.to_owned(), operation: FileOperation::Describe };
-    guest.sender.send(&ToAgent::File(order)).await?;
-    let described = guest.receiver.receive().await;
+    let described = guest.round_trip(&ToAgent::File(order)).await;
     let is_link = matches!(&described, Ok(FromAgent::File(entry)) if entry.target.is_some());
     let is_copy = match described {
         // Only a dangling link is described as a link.
@@ -300,26 +302,20 @@ async fn get_into(mut guest: guest::Guest, path: String, to: &Path, destination:
     let copy = to.join(&requested);
     let request = agent::client::old_agents::archive_request(&mut guest, path).await?;
     guest.sender.send(&request).await?;
-    let (sender, receiver) = mpsc::channel::<Vec<u8>>(CHUNKS_BUFFERED);
-    let archive = ChunkReader { receiver, piece: Vec::new(), at: 0 };
+    let (reader, mut writer) = tokio::io::duplex(CHUNKS_BUFFERED * PIECE);
+    let archive = BufReader::with_capacity(PIECE, SyncIoBridge::new(reader));
     let unpacking = tokio::task::spawn_blocking(move || match destination {
         Destination::Path(into) => unpack(archive, &requested, &into),
         Destination::Stream(stream) => unpack_file(archive, stream),
     });
     let received = loop {
-        match guest.receiver.receive().await {
-            Ok(FromAgent::Data(piece)) => {
-                if sender.send(piece).await.is_err() {
-                    // Unpacking failed; its error is reported below.
-                    break Ok(());
-                }
-            }
-            Ok(FromAgent::Done) => break Ok(()),
-            Ok(_) => break Err(GuestError::Unexpected),
-            Err(error) => break Err(error),
+        match guest.receiver.next_piece().await {
+            Ok(Some(piece)) if writer.write_all(&piece).await.is_ok() => {}
+            // If unpacking has failed, its error is reported below.
+            last => break last.map(drop),
         }
     };
-    drop(sender);
+    drop(writer);
     let unpacked = unpacking.await.map_err(io::Error::other).and_then(|unpacked| unpacked);
     let result = received.map_err(CliError::from).and(unpacked.map_err(output));
     result.map_err(|error| failed_midway(error, copy.is_dir()))
@@ -328,7 +324,7 @@ async fn get_into(mut guest: guest::Guest, path: String, to: &Path, destination:
 /// Reads a tar archive of a single file from a guest, and writes that file's content to `to`.
 fn unpack_file(from: impl Read, mut to: impl Write) -> io::Result<()> {
     let left = Cell::new(METADATA_MAX);
-    let mut archive = tar::Archive::new(Metered { from, left: &left });
+    let mut archive = tar::Archive::new(Metered::new(from, &left));
     let mut entry = archive.entries()?.next().ok_or_else(|| io::Error::other("the guest sent no file"))??;
     left.set(u64::MAX);
     let kind = entry.header().entry_type();
@@ -352,7 +348,7 @@ fn unpack(from: impl Read, requested: &OsStr, into: &Path) -> io::Result<()> {
 fn unpack_open(from: impl Read, requested: &OsStr, into: &Path, closed: &mut Vec<(PathBuf, Permissions)>) -> io::Result<()> {
     // The `tar` crate buffers a file's metadata in memory, so limit the metadata's size. File contents go straight to disk.
     let left = Cell::new(u64::MAX);
-    let mut archive = tar::Archive::new(Metered { from, left: &left });
+    let mut archive = tar::Archive::new(Metered::new(from, &left));
     archive.set_preserve_permissions(false);
     let mut entries = archive.entries()?;
     let mut next = || {
@@ -394,71 +390,6 @@ fn unpack_open(from: impl Read, requested: &OsStr, into: &Path, closed: &mut Vec
         }
     }
     Ok(())
-}
-
-/// Reader that fails once the byte budget in `left` is used up.
-struct Metered<'a, R> {
-    from: R,
-    left: &'a Cell<u64>,
-}
-
-impl<R: Read> Read for Metered<'_, R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let left = self.left.get();
-        if left == 0 {
-            return Err(io::Error::other(format!("the guest sent more than {METADATA_MAX} bytes of metadata for one file")));
-        }
-        let len = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
-        let count = self.from.read(&mut buffer[..len])?;
-        self.left.set(left - count as u64);
-        Ok(count)
-    }
-}
-
-/// Writer that sends its data to a channel in chunks.
-struct ChunkWriter {
-    sender: mpsc::Sender<Vec<u8>>,
-    buffer: Vec<u8>,
-}
-
-impl Write for ChunkWriter {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let count = bytes.len().min(PIECE - self.buffer.len());
-        self.buffer.extend_from_slice(&bytes[..count]);
-        if self.buffer.len() == PIECE {
-            self.flush()?;
-        }
-        Ok(count)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        if self.buffer.is_empty() {
-            return Ok(());
-        }
-        self.sender.blocking_send(std::mem::take(&mut self.buffer)).map_err(|_| io::ErrorKind::BrokenPipe.into())
-    }
-}
-
-/// Reader of the chunks received from the guest.
-struct ChunkReader {
-    receiver: mpsc::Receiver<Vec<u8>>,
-    piece: Vec<u8>,
-    at: usize,
-}
-
-impl Read for ChunkReader {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.at == self.piece.len() {
-            match self.receiver.blocking_recv() {
-                Some(piece) => (self.piece, self.at) = (piece, 0),
-                None => return Ok(0),
-            }
-        }
-        let count = buffer.len().min(self.piece.len() - self.at);
-        buffer[..count].copy_from_slice(&self.piece[self.at..self.at + count]);
-        self.at += count;
-        Ok(count)
-    }
 }
 
 #[cfg(test)]

@@ -95,13 +95,7 @@ impl<E: CommandError> From<E> for CliError {
 
 impl CliError {
     pub(crate) fn refused(code: &str, message: String, remedy: &str) -> Self {
-        Self::Refused(Box::new(ErrorBody {
-            code: code.to_owned(),
-            message,
-            remedy: remedy.to_owned(),
-            reason: None,
-            errno: None,
-        }))
+        Self::Refused(Box::new(ErrorBody::new(code, message, remedy)))
     }
 
     /// Returns the subcommand's own error, if it has type `E`.
@@ -143,6 +137,6 @@ impl CliError {
             }
             Self::Closed | Self::Print(_) => ("STDOUT", "check the destination of stdout, and free space there".to_owned()),
         };
-        ErrorBody { code: code.to_owned(), message: self.to_string(), remedy, reason: None, errno: None }
+        ErrorBody::new(code, self.to_string(), remedy)
     }
 }

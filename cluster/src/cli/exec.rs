@@ -1,13 +1,14 @@
 //! `farfork exec`.
 
 use std::io::IsTerminal;
+use std::mem::DropGuard;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use agent::protocol::{Control, Exec, Exit, FromAgent, PIECE, SessionName, ToAgent};
 use clap::Args;
 use rustix::process::Signal;
-use rustix::termios::{OptionalActions, Termios};
+use rustix::termios::{OptionalActions, tcgetattr, tcsetattr};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
@@ -123,7 +124,7 @@ pub(super) async fn execute(id: &str, exec: Exec, as_image: bool, context: &Cont
     let controller = Controller { context, id, session, urgent };
 
     // The terminal stays in raw mode until this guard is dropped.
-    let raw = (tty && interactive).then(Raw::enter).flatten();
+    let raw = (tty && interactive).then(enter_raw_mode).flatten();
     guest.run(exec, as_image).await?;
     let exit = relay(guest, &controller, urgent_messages, interactive, tty).await;
     drop(raw);
@@ -137,20 +138,12 @@ pub(super) async fn report_exit(id: &str, exit: Exit, context: &Context) -> Exit
     if needs_avx(id, exit, context).await {
         stderr_line!("hint: {AVX_HINT}");
     }
-    exit_code(exit)
+    ExitCode::from(u8::try_from(exit.code() & 0xFF).unwrap_or(u8::MAX))
 }
 
 /// Returns whether SIGILL has killed a program in a machine without AVX. `false` if the machine's CPU cannot be found out.
 pub(super) async fn needs_avx(id: &str, exit: Exit, context: &Context) -> bool {
     matches!(exit, Exit::Signal(SIGILL) | Exit::Status(SIGILL_STATUS)) && context.client.lacks_avx(id).await
-}
-
-/// Converts a program's exit to an exit code, as a shell does.
-fn exit_code(exit: Exit) -> ExitCode {
-    match exit {
-        Exit::Status(status) => ExitCode::from(u8::try_from(status & 0xFF).unwrap_or(u8::MAX)),
-        Exit::Signal(signal) => ExitCode::from(u8::try_from(128 + (signal & 0x7F)).unwrap_or(u8::MAX)),
-    }
 }
 
 /// Delivers signals and hang-ups to a program.
@@ -345,27 +338,14 @@ pub(super) fn size() -> (u16, u16) {
     size.map_or((24, 80), |size| (size.ws_row, size.ws_col))
 }
 
-/// Guard that keeps the terminal in raw mode, so that every key goes to the guest.
-struct Raw(Termios);
+/// Keeps the terminal in raw mode until the result is dropped, so that every key goes to the guest. Returns `None` if standard
+/// input is not a terminal.
+fn enter_raw_mode() -> Option<impl Drop> {
+    let before = tcgetattr(std::io::stdin()).ok()?;
+    let mut raw = before.clone();
+    raw.make_raw();
+    tcsetattr(std::io::stdin(), OptionalActions::Now, &raw).ok()?;
 
-impl Raw {
-    /// Enters raw mode. Returns `None` if standard input is not a terminal.
-    fn enter() -> Option<Self> {
-        let stdin = std::io::stdin();
-        if !stdin.is_terminal() {
-            return None;
-        }
-        let before = rustix::termios::tcgetattr(&stdin).ok()?;
-        let mut raw = before.clone();
-        raw.make_raw();
-        rustix::termios::tcsetattr(&stdin, OptionalActions::Now, &raw).ok()?;
-        Some(Self(before))
-    }
-}
-
-impl Drop for Raw {
-    fn drop(&mut self) {
-        // Ignore the error: if the terminal has been closed, there are no settings to restore.
-        rustix::termios::tcsetattr(std::io::stdin(), OptionalActions::Now, &self.0).unwrap_or_default();
-    }
+    // Ignore the error: if the terminal has been closed, there are no settings to restore.
+    Some(DropGuard::new(before, |before| tcsetattr(std::io::stdin(), OptionalActions::Now, &before).unwrap_or_default()))
 }

@@ -10,10 +10,11 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use types::profile::{AVX_HINT, SIGILL_STATUS};
+use types::time::milliseconds;
 
 use super::error::CliError;
 use super::output::{BROKEN_PIPE, Output, print, printable, short};
-use super::{lifetime, size};
+use super::size;
 
 /// Arguments of a fork's or branch's program.
 #[derive(Debug, Args)]
@@ -44,7 +45,7 @@ impl FirstCommand {
     /// Returns the request's `exec`.
     pub(super) fn into_request(self, output: Output) -> Option<Box<ExecRequest>> {
         let encoding = if output == Output::Json { Encoding::Text } else { Encoding::Base64 };
-        let timeout_ms = self.timeout.map(lifetime::milliseconds);
+        let timeout_ms = self.timeout.map(milliseconds);
         let request = ExecRequest { command: self.program, timeout_ms, encoding, ..ExecRequest::default() };
         (!request.command.is_empty()).then(|| Box::new(request))
     }

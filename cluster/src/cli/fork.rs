@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use control::catalog::names;
+use types::time::milliseconds;
 use types::{Digest, FullName, Tenant};
 
 use super::builds::{self, Sizes, Verbosity};
@@ -224,7 +225,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         purpose: None,
         is_replacement: false,
         child_purpose: api::wire::Purpose::User,
-        wait_ms: wait.map(super::lifetime::milliseconds),
+        wait_ms: wait.map(milliseconds),
         from,
         count,
         memory_bytes: memory,

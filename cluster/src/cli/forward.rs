@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::Context;
 use super::error::CliError;
-use super::guest::{self, GuestError};
+use super::guest;
 use super::names::machine;
 use super::output::{print, printable};
 
@@ -53,9 +53,7 @@ impl FromStr for Ports {
 
 pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<ExitCode, CliError> {
     let Arguments { id, ports } = arguments;
-    if !guest::connect(id, context).await?.capabilities().await?.sandbox {
-        return Err(GuestError::Older("cannot forward ports").into());
-    }
+    guest::connect(id, context).await?.check_revision("cannot forward ports").await?;
     let mut listeners = Vec::new();
     for ports in ports {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, ports.local));

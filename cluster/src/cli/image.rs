@@ -146,13 +146,11 @@ async fn id_or_name(text: &str, context: &Context) -> Result<String, CliError> {
     match (is_id, is_name) {
         (true, true) => Err(ClientError::Refused {
             status: hyper::StatusCode::CONFLICT,
-            body: Box::new(ErrorBody {
-                code: ErrorCode::AmbiguousId.as_str().to_owned(),
-                message: format!("{text} is ambiguous: it matches both an image ID and a saved image's name"),
-                remedy: format!("give more digits of the image ID, or write {NAME_PREFIX}{text} to select the saved image"),
-                reason: None,
-                errno: None,
-            }),
+            body: Box::new(ErrorBody::new(
+                ErrorCode::AmbiguousId.as_str(),
+                format!("{text} is ambiguous: it matches both an image ID and a saved image's name"),
+                format!("give more digits of the image ID, or write {NAME_PREFIX}{text} to select the saved image"),
+            )),
         }
         .into()),
         (false, true) => Ok(format!("{NAME_PREFIX}{text}")),

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use types::Secret;
+use types::time::milliseconds;
 
 use super::error::CliError;
 use super::names::{self, new_machine};
@@ -48,7 +49,7 @@ pub struct TermsArguments {
     publish: Vec<String>,
     /// Mount a volume. By default the child writes to the volume itself; `ro` is read-only, and with `cow` each child has its own
     /// changes. May be repeated
-    #[arg(short, long, value_name = "NAME:/PATH[:ro|cow]", value_parser = mount)]
+    #[arg(short, long, value_name = "NAME:/PATH[:ro|cow]")]
     volume: Vec<VolumeMount>,
     #[command(flatten)]
     rates: RateArguments,
@@ -81,11 +82,6 @@ pub(super) fn joins(networks: &[String], aliases: &[String]) -> Vec<NetworkJoin>
 
 pub(super) fn secrets(variables: &[(String, String)]) -> BTreeMap<String, Secret> {
     variables.iter().map(|(name, value)| (name.clone(), value.clone().into())).collect()
-}
-
-/// Parses the value of `--volume`.
-pub(super) fn mount(text: &str) -> Result<VolumeMount, String> {
-    text.parse()
 }
 
 fn label(text: &str) -> Result<(String, String), String> {
@@ -121,10 +117,6 @@ pub(super) fn time_or_none(text: &str) -> Result<TimeOrNone, String> {
     size::long_duration(text).map(|time| TimeOrNone(Some(time))).map_err(|error| error.to_string())
 }
 
-pub(super) fn milliseconds(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
-}
-
 pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<ExitCode, CliError> {
     let request = LifetimeRequest { lifetime_ms: arguments.lifetime.0.map(milliseconds) };
     let answer = context.client.set_lifetime(&arguments.id, &request).await?;
@@ -135,11 +127,10 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
 
 /// Describes when a machine's lifetime expires.
 pub(super) fn expiry(machine: &Machine) -> String {
-    let now = identity::clock::wall().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     match machine.ends_unix_ms {
         Some(at) => {
             let how = if machine.at_end.is_kill() { "" } else { ", then pauses" };
-            format!("in {} s{how}", at.saturating_sub(milliseconds(now)).div_ceil(1000))
+            format!("in {} s{how}", at.saturating_sub(identity::clock::now_ms()).div_ceil(1000))
         }
         None => "never".to_owned(),
     }

@@ -7,9 +7,9 @@ use std::time::Duration;
 use api::wire::{Lifecycle, NameRequest, ResumeRequest, Resumed, Template};
 use clap::Args;
 use types::Name;
+use types::time::milliseconds;
 
 use super::error::CliError;
-use super::lifetime::milliseconds;
 use super::ls::labels;
 use super::names::machine;
 use super::node_names::NodeNames;

@@ -133,9 +133,7 @@ pub(super) async fn run(id: &str, name: String, program: Exec, detach: bool, con
 
 pub(super) async fn connect(id: &str, context: &Context) -> Result<Guest, CliError> {
     let mut guest = guest::connect(id, context).await?;
-    if !guest.capabilities().await?.sandbox {
-        return Err(GuestError::Older("does not support named programs").into());
-    }
+    guest.check_revision("does not support named programs").await?;
     Ok(guest)
 }
 
@@ -185,8 +183,7 @@ async fn feed(mut guest: Guest, pid: i32) -> Result<(), CliError> {
         let is_over = what == ProgramAction::InputEnd;
         let message = ToAgent::Tell { which: ProgramSelector::Pid(pid), what };
         loop {
-            guest.sender.send(&message).await?;
-            match guest.receiver.receive().await {
+            match guest.round_trip(&message).await {
                 Ok(_) => break,
                 Err(GuestError::Failed(Failed { errno: EAGAIN, .. })) => tokio::time::sleep(RETRY_DELAY).await,
                 // The program has exited; its output and exit status are reported instead.

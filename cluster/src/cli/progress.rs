@@ -9,38 +9,28 @@ use super::output::one_line;
 use api::wire::{Child, Stages};
 
 /// A spinner, which disappears when it is dropped.
-pub(crate) struct Progress {
-    bar: Option<ProgressBar>,
-}
+pub(crate) struct Progress(ProgressBar);
 
 impl Progress {
     /// Starts a spinner with a message.
     pub(crate) fn start(what: String) -> Self {
-        let bar = std::io::stderr().is_terminal().then(|| {
-            let style =
-                ProgressStyle::with_template("{spinner} {msg} {elapsed}").unwrap_or_else(|_| ProgressStyle::default_spinner());
-            let bar = ProgressBar::new_spinner().with_style(style).with_message(one_line(&what));
+        let style = ProgressStyle::with_template("{spinner} {msg} {elapsed}").expect("the template is valid");
+        let bar = ProgressBar::new_spinner().with_style(style).with_message(one_line(&what));
+        if !bar.is_hidden() {
             bar.enable_steady_tick(Duration::from_millis(100));
-            bar
-        });
-        Self { bar }
+        }
+        Self(bar)
     }
-}
 
-impl Progress {
+    /// Shows a spinner until `work` is done.
+    pub(crate) async fn during<T>(what: impl Into<String>, work: impl Future<Output = T>) -> T {
+        let _progress = Self::start(what.into());
+        work.await
+    }
+
     /// Replaces the spinner's message.
     pub(crate) fn say(&self, what: String) {
-        if let Some(bar) = &self.bar {
-            bar.set_message(one_line(&what));
-        }
-    }
-}
-
-impl Drop for Progress {
-    fn drop(&mut self) {
-        if let Some(bar) = &self.bar {
-            bar.finish_and_clear();
-        }
+        self.0.set_message(one_line(&what));
     }
 }
 

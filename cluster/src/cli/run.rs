@@ -133,7 +133,7 @@ pub struct Arguments {
     cpus: Option<u64>,
     /// Mount a volume in each machine: `ro` is read-only, and with `cow` each task has its own changes. Without either, the job's
     /// only task writes to the volume. May be repeated
-    #[arg(short, long, value_name = "NAME:/PATH[:ro|cow]", value_parser = super::lifetime::mount)]
+    #[arg(short, long, value_name = "NAME:/PATH[:ro|cow]")]
     volume: Vec<api::wire::VolumeMount>,
     #[command(flatten)]
     rates: super::rates::RateArguments,

@@ -13,7 +13,6 @@ use super::progress::stage_cell;
 use super::{Context, size};
 use api::ErrorCode;
 use api::client::{ClientError, Found};
-use api::wire::SourceState;
 use api::wire::{Image, Lifecycle, MachineAnswer, NetworkJoin, PausedMachine, Residency, Source};
 
 /// Show a machine with its resource usage and console output, or an image
@@ -232,7 +231,6 @@ impl Lines {
         }
         for Source { address, node, state, extents, bytes, failures } in &residency.sources {
             let node = node.map_or_else(String::new, |node| format!(" (node {node})"));
-            let state = name(*state);
             let bytes = size::bytes(*bytes);
             self.add("source", format!("{address}{node}: {state}, {extents} extents, {bytes}, {failures} failures"));
         }
@@ -242,14 +240,5 @@ impl Lines {
         if let Some(value) = value {
             self.add(name, value);
         }
-    }
-}
-
-fn name(state: SourceState) -> &'static str {
-    match state {
-        SourceState::Good => "good",
-        SourceState::Suspect => "suspect",
-        SourceState::Quarantined => "quarantined",
-        SourceState::Gone => "gone",
     }
 }

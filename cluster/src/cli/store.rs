@@ -70,7 +70,7 @@ pub(crate) async fn run(Arguments { command, on }: Arguments, context: &Context)
     let (client, query) = (&context.client, StoreQuery { on });
     match command {
         None => {
-            let answer = with_spinner("reading manifests", client.store_usage(&query)).await?;
+            let answer = Progress::during("reading manifests", client.store_usage(&query)).await?;
             context.output.answer(&answer.raw, || usage(&answer.value))?;
         }
         Some(Command::Ls) => {
@@ -92,7 +92,7 @@ pub(crate) async fn run(Arguments { command, on }: Arguments, context: &Context)
                 bucket: bucket.then_some(true),
                 now: now.then_some(true),
             };
-            let answer = with_spinner("collecting garbage", client.collect_garbage(&query)).await?;
+            let answer = Progress::during("collecting garbage", client.collect_garbage(&query)).await?;
             let CollectAnswer { freed_bytes, moved_bytes, bucket_freed_bytes } = answer.value;
             let in_bucket =
                 bucket_freed_bytes.map(|bytes| format!("; freed {} in the bucket", size::bytes(bytes))).unwrap_or_default();
@@ -100,7 +100,7 @@ pub(crate) async fn run(Arguments { command, on }: Arguments, context: &Context)
             context.output.answer(&answer.raw, text)?;
         }
         Some(Command::Scrub) => {
-            let answer = with_spinner("verifying the store", client.scrub_store(&query)).await?;
+            let answer = Progress::during("verifying the store", client.scrub_store(&query)).await?;
             let printed = context.output.answer(&answer.raw, || scrubbed(&answer.value));
             // Damage decides the exit code even if nobody reads the output.
             if !answer.value.damaged.is_empty() {
@@ -113,11 +113,6 @@ pub(crate) async fn run(Arguments { command, on }: Arguments, context: &Context)
         }
     }
     Ok(types::ExitCode::Ok.into())
-}
-
-async fn with_spinner<T>(message: &str, request: impl Future<Output = T>) -> T {
-    let _progress = Progress::start(message.to_owned());
-    request.await
 }
 
 fn usage(answer: &StoreAnswer) -> String {

@@ -127,25 +127,12 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     Ok(types::ExitCode::Ok.into())
 }
 
-fn stage_name(stage: api::wire::Stage) -> &'static str {
-    use api::wire::Stage;
-    match stage {
-        Stage::Load => "load",
-        Stage::Boot => "boot",
-        Stage::Warm => "warm",
-        Stage::Gate => "gate",
-        Stage::Freeze => "freeze",
-        Stage::Record => "record",
-        Stage::Save => "save",
-    }
-}
-
 fn list(answer: &TemplatesAnswer) -> String {
     let here = answer.templates.iter().map(|template| (template, true));
     let rows = here.chain(answer.elsewhere.iter().map(|template| (template, false))).map(|(template, is_here)| {
         let image = template.image.as_ref();
         let state = match (&template.building, image) {
-            (Some(now), _) => format!("building: {} for {}", stage_name(now.stage), time(now.for_us)),
+            (Some(now), _) => format!("building: {} for {}", now.stage, time(now.for_us)),
             (None, _) if template.damage.is_some() => "damaged".to_owned(),
             (None, Some(image)) if image.stored_bytes > 0 => "in memory".to_owned(),
             (None, _) => "saved".to_owned(),
@@ -189,10 +176,10 @@ fn describe(template: &Template) -> String {
         text.push_str(&format!("damaged   {damage}\n"));
     }
     if let Some(now) = &template.building {
-        text.push_str(&format!("building  {} for {}\n", stage_name(now.stage), time(now.for_us)));
+        text.push_str(&format!("building  {} for {}\n", now.stage, time(now.for_us)));
     }
     for stage in &template.built {
-        text.push_str(&format!("{:<9} {}\n", stage_name(stage.stage), time(stage.took_us)));
+        text.push_str(&format!("{:<9} {}\n", stage.stage, time(stage.took_us)));
     }
     text
 }

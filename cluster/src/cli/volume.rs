@@ -10,7 +10,6 @@ use api::wire::{AttachVolumesRequest, CreateVolumeQuery, DetachVolumesRequest, M
 use clap::{Args, Subcommand};
 
 use super::error::CliError;
-use super::lifetime::mount;
 use super::names::{full_name, machine};
 use super::output::{one_line, or_dash, short, shown_as, table};
 use super::progress::Progress;
@@ -67,7 +66,7 @@ enum Command {
         id: String,
         /// Volume and mount point. By default the machine writes to the volume itself; `ro` is read-only, and with `cow` it has
         /// its own changes
-        #[arg(required = true, value_name = "NAME:/PATH[:ro|cow]", value_parser = mount)]
+        #[arg(required = true, value_name = "NAME:/PATH[:ro|cow]")]
         volumes: Vec<VolumeMount>,
         /// Give an empty volume the files, owner and mode of the directory that it covers
         #[arg(long)]

@@ -103,8 +103,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Guest<S> {
     /// # Errors
     /// [`GuestError`] if nothing listens on the port or the connection to the agent fails.
     pub async fn dial(mut self, port: u16) -> Result<S, GuestError> {
-        self.sender.send(&ToAgent::Dial { port }).await?;
-        match self.receiver.receive().await? {
+        match self.round_trip(&ToAgent::Dial { port }).await? {
             FromAgent::Done => Ok(self.receiver.stream.unsplit(self.sender.0)),
             _ => Err(GuestError::Unexpected),
         }
@@ -133,13 +132,29 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
         Ok(guest)
     }
 
+    /// Sends a request, and returns the first response.
+    ///
+    /// # Errors
+    /// [`GuestError`] if the agent refuses the request, or the connection fails.
+    pub async fn round_trip(&mut self, request: &ToAgent) -> Result<FromAgent, GuestError> {
+        self.sender.send(request).await?;
+        self.receiver.receive().await
+    }
+
+    /// Checks that the agent is new enough for file operations and background programs.
+    ///
+    /// # Errors
+    /// [`GuestError::Older`] with `consequence` if it is too old; other errors if the connection fails.
+    pub async fn check_revision(&mut self, consequence: &'static str) -> Result<(), GuestError> {
+        if self.capabilities().await?.sandbox { Ok(()) } else { Err(GuestError::Older(consequence)) }
+    }
+
     /// Asks the agent which features it has.
     ///
     /// # Errors
     /// [`GuestError`] if the connection closes or the response is invalid.
     pub async fn capabilities(&mut self) -> Result<Capabilities, GuestError> {
-        self.sender.send(&ToAgent::Hello { version: VERSION }).await?;
-        match self.receiver.receive().await {
+        match self.round_trip(&ToAgent::Hello { version: VERSION }).await {
             Ok(FromAgent::Hello { version, .. }) => Ok(Capabilities::of(version)),
             // An agent that is too old to support the revision query rejects it. Such an agent implements the base protocol
             // version.
@@ -180,8 +195,7 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
         if !self.capabilities().await?.control {
             return Ok(None);
         }
-        self.sender.send(&ToAgent::NameSession(name)).await?;
-        self.receiver.receive().await?;
+        self.round_trip(&ToAgent::NameSession(name)).await?;
         Ok(Some(name))
     }
 
@@ -190,8 +204,7 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
     /// # Errors
     /// [`GuestError`] if either connection has closed.
     pub async fn control(&mut self, session: SessionName, control: Control) -> Result<(), GuestError> {
-        self.sender.send(&ToAgent::Control { session, control }).await?;
-        self.receiver.receive().await.map(drop)
+        self.round_trip(&ToAgent::Control { session, control }).await.map(drop)
     }
 
     /// Returns whether the machine has the default user and working directory of a container image.
@@ -238,8 +251,7 @@ impl<S: AsyncRead + AsyncWrite> Guest<S> {
         if !self.capabilities().await?.streaming {
             return Ok(Vec::new());
         }
-        self.sender.send(&ToAgent::OomKills).await?;
-        let FromAgent::OomKills(names) = self.receiver.receive().await? else { return Err(GuestError::Unexpected) };
+        let FromAgent::OomKills(names) = self.round_trip(&ToAgent::OomKills).await? else { return Err(GuestError::Unexpected) };
         Ok(names.iter().take(OOM_KILLS_MAX).map(|name| name.chars().take(PROCESS_NAME_MAX).collect()).collect())
     }
 }
@@ -280,6 +292,18 @@ impl<S: AsyncRead> AgentReceiver<S> {
             self.receive_hello().await?;
         }
         self.receive_frame().await
+    }
+
+    /// Receives the next piece of a file or an archive, or `None` at its end.
+    ///
+    /// # Errors
+    /// As for [`Self::receive`]; [`GuestError::Unexpected`] for any other message.
+    pub async fn next_piece(&mut self) -> Result<Option<Vec<u8>>, GuestError> {
+        match self.receive().await? {
+            FromAgent::Data(piece) => Ok(Some(piece)),
+            FromAgent::Done => Ok(None),
+            _ => Err(GuestError::Unexpected),
+        }
     }
 
     async fn receive_hello(&mut self) -> Result<(), GuestError> {

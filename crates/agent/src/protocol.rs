@@ -263,7 +263,7 @@ impl From<Control> for ToAgent {
 }
 
 /// A message from the agent to the host.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 pub enum FromAgent {
     /// The response to [`ToAgent::Hello`], sent regardless of the host's version.
     Hello {
@@ -434,6 +434,17 @@ pub enum Exit {
     Status(i32),
     /// The program was killed by this signal.
     Signal(i32),
+}
+
+impl Exit {
+    /// Returns the exit code that a shell would report.
+    #[must_use]
+    pub fn code(self) -> i32 {
+        match self {
+            Self::Status(status) => status,
+            Self::Signal(signal) => 128 + (signal & 0x7F),
+        }
+    }
 }
 
 /// The error of a failed request.

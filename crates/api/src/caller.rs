@@ -6,8 +6,6 @@
 //! | a user of the cluster | HTTPS, with a token or a certificate | the level and tenant stored in the cluster |
 //! | another node | the cluster port | those of the caller whose request it forwards; all for its own requests |
 
-use std::fmt;
-
 use control::state::Rights;
 use hyper::header::{HeaderName, HeaderValue};
 use serde::{Deserialize, Serialize};
@@ -32,18 +30,23 @@ pub struct Caller {
 }
 
 /// Identity of a [`Caller`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 #[serde(rename_all = "snake_case")]
 pub enum Who {
     /// A user of this host, identified by the kernel (SO_PEERCRED).
+    #[display("uid {_0}")]
     Uid(u32),
     /// A user of the cluster.
+    #[display("user {_0}")]
     User(Name),
     /// Another node, sending a request of its own rather than forwarding a user's.
+    #[display("node {_0}")]
     Node(NodeId),
     /// An unauthenticated caller.
+    #[display("a stranger")]
     Stranger,
     /// A caller whose request another node has admitted and forwarded.
+    #[display("{_1} through node {_0}")]
     Through(NodeId, Box<Who>),
 }
 
@@ -213,18 +216,6 @@ impl Denied {
             }
             Self::Name(error) => error.remedy(),
             Self::Tenant(_) => "omit the tenant to use `default`, or spell it as on the other node",
-        }
-    }
-}
-
-impl fmt::Display for Who {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Uid(uid) => write!(f, "uid {uid}"),
-            Self::User(name) => write!(f, "user {name}"),
-            Self::Node(node) => write!(f, "node {node}"),
-            Self::Stranger => write!(f, "a stranger"),
-            Self::Through(node, who) => write!(f, "{who} through node {node}"),
         }
     }
 }

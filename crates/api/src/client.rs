@@ -12,7 +12,6 @@ mod tenants;
 mod upload;
 mod volumes;
 
-use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -68,6 +67,9 @@ pub enum Target {
 }
 
 /// Connection settings for a cluster.
+#[derive(derive_more::Debug)]
+// Omits the bearer token, which is secret.
+#[debug("Remote({name}, {urls:?})")]
 pub struct Remote {
     /// Name of the context that describes the cluster.
     pub name: String,
@@ -80,25 +82,13 @@ pub struct Remote {
 }
 
 /// A node's URL: `https://HOST:PORT`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("https://{host}:{port}")]
 pub struct Url {
     /// A host name or an IP address.
     pub host: String,
     /// The TCP port.
     pub port: u16,
-}
-
-/// `Debug` output omits the bearer token, which is secret.
-impl fmt::Debug for Remote {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Remote").field("name", &self.name).field("urls", &self.urls).finish_non_exhaustive()
-    }
-}
-
-impl fmt::Display for Url {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "https://{}:{}", self.host, self.port)
-    }
 }
 
 /// A Unix socket or TLS connection.
@@ -107,19 +97,13 @@ trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 /// A successful response, both raw and parsed.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
 pub struct Parsed<T> {
-    /// The body as received.
+    /// The body as received. `Debug` omits it, because it may contain a token.
+    #[debug(skip)]
     pub raw: Bytes,
     /// The parsed body.
     pub value: T,
-}
-
-/// `Debug` output omits the raw body, which may contain a token.
-impl<T: fmt::Debug> fmt::Debug for Parsed<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Parsed").field("value", &self.value).finish_non_exhaustive()
-    }
 }
 
 /// A streamed response body.
@@ -275,12 +259,9 @@ impl Client {
     async fn upload<T: DeserializeOwned>(
         &self,
         path: &str,
-        pieces: mpsc::Receiver<io::Result<Bytes>>,
+        mut pieces: mpsc::Receiver<io::Result<Bytes>>,
     ) -> Result<Parsed<T>, ClientError> {
-        let pieces = futures_util::stream::unfold(pieces, |mut pieces| async move {
-            let piece = pieces.recv().await?;
-            Some((piece, pieces))
-        });
+        let pieces = futures_util::stream::poll_fn(move |context| pieces.poll_recv(context));
         self.send_large(self.request(Method::PUT, path), pieces).await
     }
 
@@ -424,33 +405,21 @@ impl ClientError {
     /// Returns the error in the format of the API's error responses.
     #[must_use]
     pub fn body(&self) -> ErrorBody {
-        let body = |code: &str, remedy: String| ErrorBody {
-            code: code.to_owned(),
-            message: self.to_string(),
-            remedy,
-            reason: None,
-            errno: None,
-        };
+        let body = |code: &str, remedy: &str| ErrorBody::new(code, self.to_string(), remedy);
         match self {
             Self::NoNode { source, .. } => body("NO_NODE", no_node_remedy(source)),
             Self::NoCluster { .. } => {
                 let remedy =
                     "check that the nodes run with --https, and check the context's URLs and CA (`farfork context ls`)";
-                body("NO_NODE", remedy.to_owned())
+                body("NO_NODE", remedy)
             }
-            Self::Request => body("USAGE", "use the token that `farfork user add` printed".to_owned()),
-            Self::Lost(_) => {
-                body("NODE_LOST", "check the node's log; `farfork ls` shows whether the request took effect".to_owned())
-            }
-            Self::Late { .. } => {
-                body(ErrorCode::NoAnswer.as_str(), "check that the node is running, and read its log".to_owned())
-            }
-            Self::Parsed { .. } => body("BAD_ANSWER", "use the same version of farfork as the node".to_owned()),
+            Self::Request => body("USAGE", "use the token that `farfork user add` printed"),
+            Self::Lost(_) => body("NODE_LOST", "check the node's log; `farfork ls` shows whether the request took effect"),
+            Self::Late { .. } => body(ErrorCode::NoAnswer.as_str(), "check that the node is running, and read its log"),
+            Self::Parsed { .. } => body("BAD_ANSWER", "use the same version of farfork as the node"),
             Self::UnknownId { loss: Some(loss), .. } => ErrorBody { code: "UNKNOWN_ID".to_owned(), ..(**loss).clone() },
-            Self::UnknownId { .. } => body("UNKNOWN_ID", "list IDs with `farfork ls --all` and `farfork image ls`".to_owned()),
-            Self::AmbiguousId { .. } => {
-                body(ErrorCode::AmbiguousId.as_str(), "give more digits from the end of the ID".to_owned())
-            }
+            Self::UnknownId { .. } => body("UNKNOWN_ID", "list IDs with `farfork ls --all` and `farfork image ls`"),
+            Self::AmbiguousId { .. } => body(ErrorCode::AmbiguousId.as_str(), "give more digits from the end of the ID"),
             Self::Refused { body, .. } => (**body).clone(),
         }
     }
@@ -461,14 +430,13 @@ fn with_cause(error: &hyper::Error) -> String {
     std::error::Error::source(error).map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
 }
 
-fn no_node_remedy(source: &io::Error) -> String {
-    let remedy = match source.kind() {
+fn no_node_remedy(source: &io::Error) -> &'static str {
+    match source.kind() {
         io::ErrorKind::PermissionDenied => "run the command as the user that runs the node",
         // A new node at this socket would not have the data of the one that left it.
         io::ErrorKind::ConnectionRefused => {
             "its node has stopped: start it as before, for example with `farfork up` and the same --data, or `systemctl start farfork`"
         }
         _ => "start one with `farfork up` or `farfork node`, or name its socket with --socket or FARFORK_SOCKET",
-    };
-    remedy.to_owned()
+    }
 }

@@ -1,7 +1,5 @@
 //! The OCI manifest of a template. Its first layer is the index, and the others are packs.
 
-use std::fmt;
-
 use ring::digest::{SHA256, digest};
 use serde::Deserialize;
 use serde_json::json;
@@ -21,7 +19,8 @@ const INDEX_BYTES_MAX: u32 = 256 << 20;
 const PACK_BYTES_MAX: u32 = 256 << 20;
 
 /// A blob in a registry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("sha256:{}", hex::encode(sha256))]
 pub(crate) struct Layer {
     sha256: [u8; 32],
     pub(crate) size_bytes: u32,
@@ -82,13 +81,6 @@ impl Layer {
 
     fn descriptor(&self, media_type: &str) -> serde_json::Value {
         json!({ "mediaType": media_type, "digest": self.to_string(), "size": self.size_bytes })
-    }
-}
-
-/// Formats as the blob's OCI digest.
-impl fmt::Display for Layer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "sha256:{}", hex::encode(self.sha256))
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::UNIX_EPOCH;
 
 use api::ErrorCode;
 use jobs::service::Jobs;
@@ -56,8 +55,4 @@ pub(crate) async fn blocking<T: Send + 'static>(
         Err(BackupError::Bucket(bucket::BucketError::Store(error))) => Err(NodeError::from(error).into()),
         outcome => Ok(outcome?),
     }
-}
-
-pub(crate) fn now_unix_ms() -> u64 {
-    identity::clock::wall().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis().try_into().unwrap_or(u64::MAX)
 }

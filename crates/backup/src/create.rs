@@ -12,6 +12,7 @@ use bucket::BucketError;
 use control::State;
 use control::catalog::Catalog;
 use control::state::{ImageKey, JobId, Life, Work};
+use identity::clock::now_ms;
 use jobs::backup::FinishedJobs;
 use membership::placing::name_of;
 use membership::seal::Passphrase;
@@ -22,7 +23,7 @@ use tokio::runtime::Handle;
 use types::{Digest, FullName, NodeId, Tenant};
 use uuid::Uuid;
 
-use crate::context::{Cancellation, Services, now_unix_ms};
+use crate::context::{Cancellation, Services};
 use crate::lock::Lock;
 use crate::manifest::{self, Kind, Machines, Object, Record, Summary};
 use crate::prune::Pruning;
@@ -183,7 +184,7 @@ impl Creation<'_> {
         left_out.extend(self.publish_volumes()?);
         let mut state = self.runtime.block_on(self.member.read())?;
         for round in 1.. {
-            let created_unix_ms = now_unix_ms();
+            let created_unix_ms = now_ms();
             let mut objects = objects::of(&state, created_unix_ms);
             objects.extend(unpublished.iter().cloned());
             // Paused machines and volumes change most often, so they are read first.

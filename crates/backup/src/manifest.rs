@@ -100,10 +100,12 @@ pub(crate) struct Item {
 }
 
 /// The kinds of objects, in the order in which they are restored.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub(crate) enum Kind {
     User,
     Quota,
+    #[strum(serialize = "secrets_ca")]
     SecretsAuthority,
     Secret,
     Claims,
@@ -332,26 +334,6 @@ impl Machine {
 impl Item {
     pub(crate) fn problem(&self, cause: impl fmt::Display) -> BackupProblem {
         BackupProblem { kind: self.kind.to_string(), name: self.name.clone(), cause: cause.to_string() }
-    }
-}
-
-impl fmt::Display for Kind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::User => "user",
-            Self::Quota => "quota",
-            Self::SecretsAuthority => "secrets_ca",
-            Self::Secret => "secret",
-            Self::Claims => "claims",
-            Self::Template => "template",
-            Self::Tag => "tag",
-            Self::Volume => "volume",
-            Self::Paused => "paused",
-            Self::Checkpoint => "checkpoint",
-            Self::Base => "base",
-            Self::Job => "job",
-            Self::Record => "record",
-        })
     }
 }
 

@@ -9,6 +9,7 @@ use control::State;
 use control::catalog::{Catalog, names};
 use control::command::Command;
 use control::state::{Claim, ClaimKey, ImageKey, Job, JobId, OutputGroup, StoredSecret, TenantStep};
+use identity::clock::now_ms;
 use machines::names::Reservation;
 use membership::{Membership, OperationError};
 use storage::import::{CheckpointRecord, VolumeRecord, derived_key, unused_key};
@@ -16,7 +17,7 @@ use store::Store;
 use types::{Digest, FullName, MachineId, Secret, Tenant};
 use uuid::Uuid;
 
-use crate::context::{Services, blocking, now_unix_ms};
+use crate::context::{Services, blocking};
 use crate::manifest::{self, Item, Record};
 use crate::{Repository, machine_record};
 
@@ -89,7 +90,7 @@ impl<'a> Planner<'a> {
         let secrets = state.tenants.secrets.get(&tenant);
         Ok(match record {
             Record::User { name, credential, rights, expires_unix_ms } => {
-                let lasts_ms = expires_unix_ms.map(|expires| expires.saturating_sub(now_unix_ms()));
+                let lasts_ms = expires_unix_ms.map(|expires| expires.saturating_sub(now_ms()));
                 if lasts_ms == Some(0) {
                     return Ok(Plan::Skip("its access has expired"));
                 }

@@ -12,6 +12,7 @@ use membership::seal::Passphrase;
 use store::Origin;
 use types::{Digest, Secret, Tenant};
 use uuid::Uuid;
+use walkdir::WalkDir;
 
 use crate::lock::{self, Lock};
 use crate::{BackupError, Manifest, manifest};
@@ -250,20 +251,12 @@ impl Repository {
 
     /// Deletes the files that interrupted writes have left in a directory. Their names end with `#` and a number.
     fn delete_partial_files(&self, _lock: &Lock) {
-        let mut directories: Vec<PathBuf> =
-            self.directory.iter().flat_map(|root| ["packs", "garbage", MANIFESTS].map(|name| root.join(name))).collect();
-        while let Some(directory) = directories.pop() {
-            for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-                let is_partial = entry
-                    .file_name()
-                    .to_string_lossy()
-                    .rsplit_once('#')
-                    .is_some_and(|(_, number)| number.parse::<u64>().is_ok());
-                if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                    directories.push(entry.path());
-                } else if is_partial && let Err(error) = fs::remove_file(entry.path()) {
-                    tracing::warn!(file = %entry.path().display(), %error, "cannot delete a partial file of a backup");
-                }
+        let directories = self.directory.iter().flat_map(|root| ["packs", "garbage", MANIFESTS].map(|name| root.join(name)));
+        for entry in directories.flat_map(WalkDir::new).flatten().filter(|entry| !entry.file_type().is_dir()) {
+            let name = entry.file_name().to_string_lossy();
+            let is_partial = name.rsplit_once('#').is_some_and(|(_, number)| number.parse::<u64>().is_ok());
+            if is_partial && let Err(error) = fs::remove_file(entry.path()) {
+                tracing::warn!(file = %entry.path().display(), %error, "cannot delete a partial file of a backup");
             }
         }
     }

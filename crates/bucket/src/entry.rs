@@ -22,7 +22,8 @@ pub(crate) const DIRECTORY: &str = "names";
 const FORMAT: u32 = 1;
 
 /// Identifies a cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{_0:016x}")]
 pub struct ClusterId(pub(crate) u64);
 
 /// A template, a volume, a checkpoint or a paused machine, within a tenant.
@@ -159,12 +160,6 @@ impl Entry {
         let Content { key, record, packs, .. } = content.ok_or("the entry has a format that this farfork cannot read")?;
         let packs = packs.and_then(|packs| packs.iter().map(|pack| pack.parse().ok()).collect());
         if key == self.key() { Ok(Details { record, packs }) } else { Err("the content belongs to another entry".to_owned()) }
-    }
-}
-
-impl fmt::Display for ClusterId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}", self.0)
     }
 }
 

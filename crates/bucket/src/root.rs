@@ -1,7 +1,6 @@
 //! The bucket, and the catalogs of its tenants.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
-use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,6 +21,9 @@ pub(crate) const CONCURRENT_INDEXES: usize = 32;
 const LISTINGS_MAX: usize = 3;
 
 /// A prefix in an S3 bucket, or a directory. All methods block, and may be called from any thread.
+#[derive(derive_more::Debug)]
+// Omits the S3 client, which holds the credentials.
+#[debug("Bucket({url})")]
 pub struct Bucket {
     url: String,
     pub(crate) objects: Objects,
@@ -207,11 +209,4 @@ fn packs_in(objects: &[Listed]) -> HashMap<Digest, u64> {
     let packs: HashMap<Digest, u64> = with(".pack").collect();
     // A pack whose index is archived is of no use to other nodes, so it counts as archived itself.
     with(".index").filter_map(|(id, index_len)| packs.get(&id).map(|len| (id, if index_len == 0 { 0 } else { *len }))).collect()
-}
-
-/// Omits the S3 client, which holds the credentials.
-impl fmt::Debug for Bucket {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Bucket").field("url", &self.url).finish_non_exhaustive()
-    }
 }

@@ -1,6 +1,5 @@
 //! Settings: the bucket's URL, and the `AWS_*` variables that give its endpoint and credentials.
 
-use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 use std::time::Duration;
@@ -18,7 +17,8 @@ const PREFIX_LEN_MAX: usize = 512;
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Location of a bucket and a prefix in it, written as `s3://BUCKET/PREFIX`. The prefix is optional.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{}", format!("s3://{bucket}/{prefix}").trim_end_matches('/'))]
 pub struct BucketUrl {
     bucket: String,
     /// Empty, or ends with a slash.
@@ -63,12 +63,6 @@ impl BucketUrl {
     #[must_use]
     pub fn join(&self, name: &str) -> Self {
         Self { bucket: self.bucket.clone(), prefix: format!("{}{name}/", self.prefix) }
-    }
-}
-
-impl fmt::Display for BucketUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(format!("s3://{}/{}", self.bucket, self.prefix).trim_end_matches('/'))
     }
 }
 

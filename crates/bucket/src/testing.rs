@@ -1,16 +1,12 @@
-//! An S3 server for tests, and a proxy that makes it fail. The server is SeaweedFS, which `make setup` installs.
+//! An S3 server for tests. The server is SeaweedFS, which `make setup` installs.
 
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
-use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
-
-use parking_lot::Mutex;
 
 use crate::objects::Objects;
 use crate::{BucketError, Settings};
@@ -30,31 +26,6 @@ pub struct Server {
     child: Child,
     /// The first of the server's consecutive ports.
     first_port: u16,
-}
-
-/// A fault that a [`Proxy`] injects.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
-    /// Connections are closed when a request arrives.
-    Down,
-    /// Requests get no response.
-    Silent,
-    /// Bytes in the bodies of responses are changed.
-    WrongData,
-}
-
-/// A TCP proxy in front of a [`Server`]. It stops accepting connections when this value is dropped.
-#[derive(Debug)]
-pub struct Proxy {
-    address: SocketAddr,
-    shared: Arc<Shared>,
-}
-
-#[derive(Debug, Default)]
-struct Shared {
-    fault: Mutex<Option<Fault>>,
-    response_bytes: AtomicU64,
-    is_stopped: AtomicBool,
 }
 
 /// Returns the variables with which a node reaches a server or a proxy at `address`.
@@ -198,86 +169,4 @@ fn free_ports() -> io::Result<u16> {
     let first = u16::try_from(std::process::id() % 1000).expect("below 1,000");
     let is_free = |first: &u16| (*first..first + 8).all(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok());
     (0..1000).map(|step| 22_000 + (first + step) % 1000 * 8).find(is_free).ok_or_else(|| io::ErrorKind::AddrInUse.into())
-}
-
-impl Proxy {
-    /// Forwards the connections of `listener`, which may belong to another network namespace, to a server.
-    ///
-    /// # Errors
-    /// If the listener cannot be configured.
-    pub fn start(listener: TcpListener, server: &Server) -> io::Result<Self> {
-        listener.set_nonblocking(true)?;
-        let proxy = Self { address: listener.local_addr()?, shared: Arc::default() };
-        let (shared, upstream) = (Arc::clone(&proxy.shared), server.address());
-        thread::spawn(move || {
-            while !shared.is_stopped.load(Ordering::Relaxed) {
-                match listener.accept() {
-                    Ok((client, _)) => drop(connect(client, upstream, &shared)),
-                    Err(_) => thread::sleep(Duration::from_millis(2)),
-                }
-            }
-        });
-        Ok(proxy)
-    }
-
-    /// Returns the address on which the proxy listens.
-    #[must_use]
-    pub fn address(&self) -> SocketAddr {
-        self.address
-    }
-
-    /// Starts or ends a fault, also on open connections.
-    pub fn set(&self, fault: Option<Fault>) {
-        *self.shared.fault.lock() = fault;
-    }
-
-    /// Returns the number of bytes that the server has sent through the proxy.
-    #[must_use]
-    pub fn response_bytes(&self) -> u64 {
-        self.shared.response_bytes.load(Ordering::Relaxed)
-    }
-}
-
-impl Drop for Proxy {
-    fn drop(&mut self) {
-        self.shared.is_stopped.store(true, Ordering::Relaxed);
-    }
-}
-
-fn connect(client: TcpStream, upstream: SocketAddr, shared: &Arc<Shared>) -> io::Result<()> {
-    let server = TcpStream::connect(upstream)?;
-    for (from, to, is_response) in [(client.try_clone()?, server.try_clone()?, false), (server, client, true)] {
-        let shared = Arc::clone(shared);
-        to.set_nodelay(true)?;
-        thread::spawn(move || {
-            drop(forward(&from, &to, is_response, &shared));
-            drop((from.shutdown(Shutdown::Both), to.shutdown(Shutdown::Both)));
-        });
-    }
-    Ok(())
-}
-
-fn forward(mut from: &TcpStream, mut to: &TcpStream, is_response: bool, shared: &Shared) -> io::Result<()> {
-    let (mut buffer, mut is_cut) = (vec![0; 64 << 10], false);
-    loop {
-        let len = from.read(&mut buffer)?;
-        let (chunk, fault) = (&mut buffer[..len], *shared.fault.lock());
-        if len == 0 || fault == Some(Fault::Down) {
-            return Ok(());
-        }
-        // After a gap, the rest of the connection would be garbage.
-        is_cut |= fault == Some(Fault::Silent);
-        if is_cut {
-            continue;
-        }
-        if is_response {
-            shared.response_bytes.fetch_add(len as u64, Ordering::Relaxed);
-        }
-        if is_response && fault == Some(Fault::WrongData) {
-            let header_end = || chunk.windows(4).position(|window| window == b"\r\n\r\n").map_or(len, |at| at + 4);
-            let body = if chunk.starts_with(b"HTTP/1.1 ") { header_end() } else { 0 };
-            chunk[body..].iter_mut().step_by(61).for_each(|byte| *byte ^= 0x80);
-        }
-        to.write_all(chunk)?;
-    }
 }

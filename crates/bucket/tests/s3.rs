@@ -8,8 +8,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bucket::testing::{self, Fault, Proxy, SECRET_KEY, Server};
+use bucket::testing::{self, SECRET_KEY, Server};
 use bucket::{Bucket, BucketError, ClusterId, Details, Entry, Item, Subject, Uploaded};
+use chaos::proxy::{Behavior, Listening, Proxy};
 use store::{Limits, Origin, Store, StoreError, StoredImage};
 use tempfile::TempDir;
 use types::{Digest, EXTENT_LEN, ExtentIndex, FullName, MachineId, Manifest, Secret, Tenant};
@@ -20,7 +21,7 @@ const SHORT_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// A server behind a proxy.
 struct Bed {
-    proxy: Proxy,
+    proxy: Listening,
     server: Server,
     directory: TempDir,
 }
@@ -39,12 +40,12 @@ impl Bed {
         }
         let directory = tempfile::tempdir().unwrap();
         let server = Server::start(&directory.path().join("s3")).unwrap();
-        let proxy = Proxy::start(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap(), &server).unwrap();
+        let proxy = Proxy::new(server.address()).serve(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap()).unwrap();
         Some(Self { proxy, server, directory })
     }
 
     fn bucket(&self, timeout: Duration) -> Arc<Bucket> {
-        Bucket::open(&testing::settings(self.proxy.address(), "a/library", timeout)).unwrap()
+        Bucket::open(&testing::settings(self.proxy.address, "a/library", timeout)).unwrap()
     }
 
     fn node(&self, name: &str, size_bytes: Option<u64>, timeout: Duration) -> Node {
@@ -149,7 +150,7 @@ fn only_missing_blobs_are_sent_and_a_small_store_reads_a_larger_library() {
     assert!(first.store.used_bytes() < 1 << 20);
     read_all(&unsent, 1000..1010);
     base.prefetch((0..640).map(|position| (0, ExtentIndex(position)))).unwrap();
-    bed.proxy.set(Some(Fault::Down));
+    bed.proxy.set(Behavior::Down);
     read_all(&base, 0..640);
 }
 
@@ -164,8 +165,8 @@ fn failing_bucket_gives_typed_errors_and_lost_data_is_sent_again() {
 
     // A node starts while the bucket is down, and does not mistake that for the loss of its images.
     drop(bed.node("restarted", None, TIMEOUT).adopt("base", original.digest()).unwrap());
-    for fault in [Fault::Down, Fault::Silent] {
-        bed.proxy.set(Some(fault));
+    for fault in [Behavior::Down, Behavior::Silent] {
+        bed.proxy.set(fault);
         let node = bed.node("restarted", None, SHORT_TIMEOUT);
         let image = node.store.open_image(&FullName::parse("base").unwrap()).unwrap();
         assert!(unavailable(read(&image, 30, 30)).starts_with("the bucket is unavailable"));
@@ -175,19 +176,19 @@ fn failing_bucket_gives_typed_errors_and_lost_data_is_sent_again() {
     }
 
     // A read outlasts a short outage.
-    bed.proxy.set(Some(Fault::Down));
+    bed.proxy.set(Behavior::Down);
     std::thread::scope(|scope| {
         scope.spawn(|| read(&image, 10, 10).unwrap());
         std::thread::sleep(Duration::from_millis(200));
-        bed.proxy.set(None);
+        bed.proxy.set(Behavior::Pass);
     });
 
     // Wrong data is not delivered, and the extent does not count as kept until it has been read again.
     let keeps = |node: &Node, content: u32| node.bucket.keeps(&Tenant::default(), Digest::of(&extent(content)));
-    bed.proxy.set(Some(Fault::WrongData));
+    bed.proxy.set(Behavior::Corrupt);
     assert!(unavailable(read(&image, 20, 20)).contains("invalid data"));
     assert!(!keeps(&reader, 20));
-    bed.proxy.set(None);
+    bed.proxy.set(Behavior::Pass);
     assert_eq!(reader.bucket.repair(&reader.store).unwrap(), Uploaded::default());
     assert!(keeps(&reader, 20));
     read(&image, 20, 20).unwrap();

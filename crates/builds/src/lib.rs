@@ -138,6 +138,8 @@ pub(crate) struct Build<'a> {
 }
 
 /// Builds templates.
+#[derive(derive_new::new)]
+#[allow(clippy::too_many_arguments, reason = "`new` takes each service that it uses")]
 pub struct Builds {
     local: Arc<LocalNode>,
     quotas: Arc<Quotas>,
@@ -148,44 +150,17 @@ pub struct Builds {
     locator: Arc<Locator>,
     forks: Arc<Forks>,
     machines: Arc<Machines>,
+    #[new(default)]
     settings: OnceLock<BuildSettings>,
+    #[new(default)]
     locks: cache::Locks,
+    #[new(default)]
     facts: machine::KnownFacts,
+    #[new(default)]
     boot: boot::KnownBoot,
 }
 
 impl Builds {
-    /// Creates the service.
-    #[must_use]
-    #[expect(clippy::too_many_arguments, reason = "one for each service that this one calls")]
-    pub fn new(
-        local: &Arc<LocalNode>,
-        quotas: &Arc<Quotas>,
-        files: &Arc<StoredFiles>,
-        templates: &Arc<Templates>,
-        tags: &Arc<Tags>,
-        volumes: &Arc<Volumes>,
-        locator: &Arc<Locator>,
-        forks: &Arc<Forks>,
-        machines: &Arc<Machines>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            local: local.clone(),
-            quotas: quotas.clone(),
-            files: files.clone(),
-            templates: templates.clone(),
-            tags: tags.clone(),
-            volumes: volumes.clone(),
-            locator: locator.clone(),
-            forks: forks.clone(),
-            machines: machines.clone(),
-            settings: OnceLock::new(),
-            locks: Default::default(),
-            facts: Default::default(),
-            boot: Default::default(),
-        })
-    }
-
     /// Lets this node run builds, and starts the task that prunes their cache. Must be called within a Tokio runtime.
     pub fn start_builds(self: &Arc<Self>, settings: BuildSettings) {
         if self.settings.set(settings).is_ok() {

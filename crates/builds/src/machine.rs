@@ -13,7 +13,7 @@ use api::ErrorCode;
 use api::rules::BUILD_LABEL;
 use api::wire::{Egress, ForkRequest, ForkSource, Purpose, Terms};
 use dockerfile::Config;
-use machines::guest::{Agent, file_request, round_trip, send_content, write_file};
+use machines::guest::{Agent, file_request, send_content, write_file};
 use membership::OperationError;
 use node::guest::start::{self, Start};
 use parking_lot::Mutex;
@@ -158,7 +158,7 @@ impl Build<'_> {
 
     /// Seals a machine, and saves it with its memory as an entry.
     pub(crate) async fn snapshot(&self, slot: Slot, machine: Machine) -> Result<Layer, BuildError> {
-        round_trip(&mut machine.connect().await?, &ToAgent::Gate(ALLOW_ALL)).await?;
+        machine.connect().await?.round_trip(&ToAgent::Gate(ALLOW_ALL)).await?;
         let (builds, caller) = (self.builds.clone(), self.caller.clone());
         uncancelled(async move {
             let saved = builds.templates.snapshot(&caller, &machine.id.to_string(), slot.name.name.clone()).await;
@@ -187,12 +187,12 @@ impl Machine {
     }
 
     pub(crate) async fn request(&self, request: BuildRequest) -> Result<(), BuildError> {
-        Ok(round_trip(&mut self.connect().await?, &ToAgent::Build(request)).await.map(drop)?)
+        Ok(self.connect().await?.round_trip(&ToAgent::Build(request)).await.map(drop)?)
     }
 
     /// Ends all programs, and syncs the disk.
     pub(crate) async fn shut_down(&self) -> Result<(), BuildError> {
-        Ok(round_trip(&mut self.connect().await?, &ToAgent::Shutdown).await.map(drop)?)
+        Ok(self.connect().await?.round_trip(&ToAgent::Shutdown).await.map(drop)?)
     }
 
     pub(crate) async fn unpack(&self, options: Unpack, mut archive: File) -> Result<(), BuildError> {

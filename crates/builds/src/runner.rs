@@ -8,7 +8,7 @@ use agent::build::START_FILE;
 use agent::client::GuestError;
 use agent::protocol::{Exec, Exit, FromAgent, ImageDefaults, ToAgent};
 use agent::sandbox::{DEFAULT_USER, FileOperation, Spawn};
-use machines::guest::{AgentError, TAIL_BYTES, check_revision, file_request, output_of, round_trip, shell, write_file};
+use machines::guest::{AgentError, TAIL_BYTES, file_request, output_of, shell, write_file};
 use node::guest::start;
 use parking_lot::Mutex;
 use types::text::decode_chunk;
@@ -47,7 +47,7 @@ impl<'a> Runner<'a> {
 
     /// Returns the settings before the first step, which are those of the machine's template.
     pub(crate) async fn probe(machine: &'a Machine, frontend: &'a dyn Frontend) -> Result<Settings, BuildError> {
-        check_revision(&mut machine.connect().await?, "cannot run build steps").await?;
+        machine.connect().await?.check_revision("cannot run build steps").await?;
         let runner =
             Self::new(machine, Settings { user: String::new(), directory: None, variables: BTreeMap::new() }, frontend);
         let probe = shell(r#"id -un 2>/dev/null || true; [ "$PWD" = "$HOME" ] || pwd"#, &[]);
@@ -147,8 +147,8 @@ impl<'a> Runner<'a> {
         let defaults = ImageDefaults { directory: self.settings.directory.clone(), user: Some(self.settings.user.clone()) };
         self.record_start(recipe, &defaults).await?;
         let mut agent = self.machine.connect().await?;
-        round_trip(&mut agent, &ToAgent::Image(defaults)).await?;
-        round_trip(&mut agent, &ToAgent::Gate(ALLOW_ALL)).await?;
+        agent.round_trip(&ToAgent::Image(defaults)).await?;
+        agent.round_trip(&ToAgent::Gate(ALLOW_ALL)).await?;
         Ok(())
     }
 

@@ -1,6 +1,5 @@
 //! The executor's interfaces to the log, the store and other nodes.
 
-use std::fmt;
 use std::sync::Arc;
 
 use control::catalog::{File, NamedImage};
@@ -50,15 +49,19 @@ pub struct LocalFile {
 }
 
 /// The reason for deleting a file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum Deletion {
     /// The log has removed its object, or never accepted it.
+    #[display("the cluster has removed it, or never recorded it")]
     Removed,
     /// Its name has passed to another image. Forks may already have chosen this one.
+    #[display("its name has passed to another image")]
     Replaced,
     /// Enough other nodes have it. The node may go on caching the image.
+    #[display("enough other nodes have a copy")]
     Surplus,
     /// The cluster does not know it, and a user has asked for its deletion.
+    #[display("a user has asked to delete the files that the cluster does not know")]
     Requested,
 }
 
@@ -89,15 +92,4 @@ pub trait Storage: Send + Sync + 'static {
 pub trait Peers: Send + Sync + 'static {
     /// Calls [`Executor::confirm_copy`](crate::Executor::confirm_copy) on a node.
     fn confirm_copy(&self, node: NodeId, image: NamedImage) -> Reply<'_, bool>;
-}
-
-impl fmt::Display for Deletion {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Removed => "the cluster has removed it, or never recorded it",
-            Self::Replaced => "its name has passed to another image",
-            Self::Surplus => "enough other nodes have a copy",
-            Self::Requested => "a user has asked to delete the files that the cluster does not know",
-        })
-    }
 }

@@ -41,8 +41,6 @@ pub mod network;
 pub mod recovery;
 pub mod wire;
 
-use std::fmt;
-
 use control::CommandResponse;
 use serde::{Deserialize, Serialize};
 use types::NodeId;
@@ -66,18 +64,12 @@ openraft::declare_raft_types!(
 );
 
 /// ID of a Raft member, which is the ID of its node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, derive_more::Display)]
 pub struct Member(pub NodeId);
 
 /// Result of applying a committed entry. `None` for openraft's blank entries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryResult(pub Option<CommandResponse>);
-
-impl fmt::Display for Member {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
 
 /// Needed by openraft's storage test suite, which creates member IDs from integers.
 impl From<u64> for Member {

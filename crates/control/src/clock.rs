@@ -1,13 +1,13 @@
 //! Cluster time, which the leader records in the log. This crate never reads a clock.
 
-use std::fmt;
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 /// Monotonic cluster time, in milliseconds since the cluster was created.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, derive_more::Display)]
+#[display("{}.{:03}s", _0 / 1000, _0 % 1000)]
 pub struct Tick(pub u64);
 
 impl Add<Duration> for Tick {
@@ -24,11 +24,5 @@ impl Sub for Tick {
     /// Returns the time since `earlier`, saturating at zero.
     fn sub(self, earlier: Self) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
-    }
-}
-
-impl fmt::Display for Tick {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{:03}s", self.0 / 1000, self.0 % 1000)
     }
 }

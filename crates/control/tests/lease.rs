@@ -66,11 +66,11 @@ fn each_abuse_is_stopped_by_its_own_check_alone() {
         Check::Epoch => LeaseRefusal::Revoked,
         Check::Range => LeaseRefusal::OutOfRange,
     };
-    for made in Check::ALL {
+    for &made in Check::ALL {
         // A renewal names no image and no extent, so the image, tenant and range checks cannot reject it.
         let is_renewal_stopped = !matches!(made, Check::Image | Check::Tenant | Check::Range);
         let no = Err(refusal(made));
-        for left_out in Check::ALL {
+        for &left_out in Check::ALL {
             let outcome = abuse(made, leases().without(left_out));
             let expected = if left_out == made { [Ok(()), Ok(())] } else { [no, if is_renewal_stopped { no } else { Ok(()) }] };
             assert_eq!(outcome, expected, "abuse of {made:?} without the check of {left_out:?}");

@@ -113,46 +113,120 @@ impl Services {
         service.machines().set_node(settings.node);
         let host = Host::new(service, settings.calls_max, settings.queued_max);
         let local = Arc::new(LocalNode::new(settings.node, settings.version, host));
-        let users = Users::new(&local);
-        let quotas = Quotas::new(&local);
-        let secrets = SecretStore::new(&local, &quotas);
-        let records = RecordStore::new(&local);
-        let metering = Metering::new(&local);
-        let files = StoredFiles::new(&local);
-        let paused = PausedImages::new(&local);
-        let importer = Importer::new(&local, &files, &paused);
-        let bucket = BucketTier::new(&local, &importer);
-        let volumes = Volumes::new(&local, &quotas, &files, &bucket, &importer);
-        let templates = Templates::new(&local, &quotas, &files, &bucket, &importer, &volumes);
-        let images = Images::new(&local, &quotas, &templates);
-        let tags = Tags::new(&local, &templates, &images);
-        let registries = Registries::new(&local, &quotas, &templates, &importer);
-        let bases = Bases::new(&local, &templates);
-        let store = StoreAdmin::new(&local, &files, &bucket, &bases, &images);
+        let users = Arc::new(Users::new(local.clone()));
+        let quotas = Arc::new(Quotas::new(local.clone()));
+        let secrets = Arc::new(SecretStore::new(local.clone(), quotas.clone()));
+        let records = Arc::new(RecordStore::new(local.clone()));
+        let metering = Arc::new(Metering::new(local.clone()));
+        let files = Arc::new(StoredFiles::new(local.clone()));
+        let paused = Arc::new(PausedImages::new(local.clone()));
+        let importer = Arc::new(Importer::new(local.clone(), files.clone(), paused.clone()));
+        let bucket = Arc::new(BucketTier::new(local.clone(), importer.clone()));
+        let volumes = Arc::new(Volumes::new(local.clone(), quotas.clone(), files.clone(), bucket.clone(), importer.clone()));
+        let templates = Arc::new(Templates::new(
+            local.clone(),
+            quotas.clone(),
+            files.clone(),
+            bucket.clone(),
+            importer.clone(),
+            volumes.clone(),
+        ));
+        let images = Arc::new(Images::new(local.clone(), quotas.clone(), templates.clone()));
+        let tags = Arc::new(Tags::new(local.clone(), templates.clone(), images.clone()));
+        let registries = Arc::new(Registries::new(local.clone(), quotas.clone(), templates.clone(), importer.clone()));
+        let bases = Arc::new(Bases::new(local.clone(), templates.clone()));
+        let store = Arc::new(StoreAdmin::new(local.clone(), files.clone(), bucket.clone(), bases.clone(), images.clone()));
         let locator = Locator::new(&local);
-        let programs = Programs::new(&local, &locator);
-        let histories = Histories::new(&local, &locator);
-        let checkpoints = Checkpoints::new(&local, &quotas, &templates, &volumes, &histories);
-        let claims = EffectClaims::new(&local, &histories);
+        let programs = Arc::new(Programs::new(local.clone(), locator.clone()));
+        let histories = Arc::new(Histories::new(local.clone(), locator.clone()));
+        let checkpoints =
+            Arc::new(Checkpoints::new(local.clone(), quotas.clone(), templates.clone(), volumes.clone(), histories.clone()));
+        let claims = Arc::new(EffectClaims::new(local.clone(), histories.clone()));
         let networks = Networks::new(&local);
-        let forks =
-            Forks::new(&local, &quotas, &secrets, &templates, &images, &volumes, &locator, &checkpoints, &programs, &networks);
-        let pauses = Pauses::new(&local, &quotas, &files, &paused, &bucket, &locator, &checkpoints, &volumes, &forks);
-        let machines = Machines::new(&local, &secrets, &locator, &checkpoints, &pauses);
-        let attachments = Attachments::new(&local, &quotas, &volumes, &locator, &machines);
-        let moves = Moves::new(&local, &histories, &checkpoints, &volumes, &forks);
-        let joins = Joins::new(&local, &locator, &checkpoints, &networks);
-        let groups = Groups::new(&networks, &pauses, &moves, &machines);
-        let copies = Copies::new(&local, &forks);
-        let group_snapshots = GroupSnapshots::new(&local, &quotas, &templates, &forks, &copies);
-        let rollbacks =
-            Rollbacks::new(&local, &images, &volumes, &locator, &histories, &checkpoints, &forks, &machines, &moves);
-        let inspector = Inspector::new(&local, &locator, &histories, &checkpoints, &forks, &machines);
-        let merges = Merges::new(&local, &quotas, &templates, &images, &histories, &checkpoints, &inspector);
-        let history_requests = HistoryRequests::new(&local, &moves, &rollbacks, &inspector, &merges);
-        let builds = Builds::new(&local, &quotas, &files, &templates, &tags, &volumes, &locator, &forks, &machines);
-        let jobs = Jobs::new(&local, &quotas, &templates);
-        let saves = Saves::new(&local, &files, &paused, &importer, &volumes, &locator, &histories);
+        let forks = Arc::new(Forks::new(
+            local.clone(),
+            quotas.clone(),
+            secrets.clone(),
+            templates.clone(),
+            images.clone(),
+            volumes.clone(),
+            locator.clone(),
+            checkpoints.clone(),
+            programs.clone(),
+            networks.clone(),
+        ));
+        let pauses = Arc::new(Pauses::new(
+            local.clone(),
+            quotas.clone(),
+            files.clone(),
+            paused.clone(),
+            bucket.clone(),
+            locator.clone(),
+            checkpoints.clone(),
+            volumes.clone(),
+            forks.clone(),
+        ));
+        let machines =
+            Arc::new(Machines::new(local.clone(), secrets.clone(), locator.clone(), checkpoints.clone(), pauses.clone()));
+        let attachments =
+            Arc::new(Attachments::new(local.clone(), quotas.clone(), volumes.clone(), locator.clone(), machines.clone()));
+        let moves = Arc::new(Moves::new(local.clone(), histories.clone(), checkpoints.clone(), volumes.clone(), forks.clone()));
+        let joins = Arc::new(Joins::new(local.clone(), locator.clone(), checkpoints.clone(), networks.clone()));
+        let groups = Arc::new(Groups::new(networks.clone(), pauses.clone(), moves.clone(), machines.clone()));
+        let copies = Arc::new(Copies::new(local.clone(), forks.clone()));
+        let group_snapshots =
+            Arc::new(GroupSnapshots::new(local.clone(), quotas.clone(), templates.clone(), forks.clone(), copies.clone()));
+        let rollbacks = Arc::new(Rollbacks::new(
+            local.clone(),
+            images.clone(),
+            volumes.clone(),
+            locator.clone(),
+            histories.clone(),
+            checkpoints.clone(),
+            forks.clone(),
+            machines.clone(),
+            moves.clone(),
+        ));
+        let inspector = Arc::new(Inspector::new(
+            local.clone(),
+            locator.clone(),
+            histories.clone(),
+            checkpoints.clone(),
+            forks.clone(),
+            machines.clone(),
+        ));
+        let merges = Arc::new(Merges::new(
+            local.clone(),
+            quotas.clone(),
+            templates.clone(),
+            images.clone(),
+            histories.clone(),
+            checkpoints.clone(),
+            inspector.clone(),
+        ));
+        let history_requests =
+            Arc::new(HistoryRequests::new(local.clone(), moves.clone(), rollbacks.clone(), inspector.clone(), merges.clone()));
+        let builds = Arc::new(Builds::new(
+            local.clone(),
+            quotas.clone(),
+            files.clone(),
+            templates.clone(),
+            tags.clone(),
+            volumes.clone(),
+            locator.clone(),
+            forks.clone(),
+            machines.clone(),
+        ));
+        let jobs = Arc::new(Jobs::new(local.clone(), quotas.clone(), templates.clone()));
+        let saves = Arc::new(Saves::new(
+            local.clone(),
+            files.clone(),
+            paused.clone(),
+            importer.clone(),
+            volumes.clone(),
+            locator.clone(),
+            histories.clone(),
+        ));
         let shutdown = Shutdown::new(&local, &pauses, &moves, &saves, &checkpoints, {
             let jobs = Arc::clone(&jobs);
             move |state| jobs.runner().is_ok_and(|runner| runner.has_unrecorded_outputs(state))
@@ -166,8 +240,8 @@ impl Services {
             locator: locator.clone(),
             jobs: jobs.clone(),
         });
-        let events = Events::new(&local);
-        let nodes = Nodes::new(&local, &moves, &jobs);
+        let events = Arc::new(Events::new(local.clone()));
+        let nodes = Arc::new(Nodes::new(local.clone(), moves.clone(), jobs.clone()));
         Arc::new(Self {
             local,
             users,

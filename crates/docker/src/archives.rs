@@ -8,6 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
 
+use agent::archive::Metered;
 use hyper::StatusCode;
 
 use crate::error::{Error, Result};
@@ -22,7 +23,7 @@ const OTHER_FORMATS: [(&str, &[u8]); 3] = [("bzip2", b"BZh91AY"), ("xz", b"\xfd7
 
 /// Digests of the type, permissions and content of entries, by their paths.
 pub(crate) type Index = BTreeMap<PathBuf, blake3::Hash>;
-pub(crate) type Entry<'a, 'b> = tar::Entry<'a, Bounded<'b>>;
+pub(crate) type Entry<'a, 'b> = tar::Entry<'a, Metered<'b, BufReader<&'b File>>>;
 pub(crate) type Builder = tar::Builder<BufWriter<File>>;
 
 pub(crate) fn too_large() -> Error {
@@ -51,25 +52,11 @@ pub(crate) fn decompressed(mut file: File) -> Result<File> {
     Ok(plain)
 }
 
-/// A reader that fails once its budget is used up.
-pub(crate) struct Bounded<'a> {
-    reader: BufReader<&'a File>,
-    budget: &'a Cell<u64>,
-}
-
-impl Read for Bounded<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.reader.read(buffer)?;
-        self.budget.set(self.budget.get().checked_sub(count as u64).ok_or_else(|| io::Error::other("a header is too long"))?);
-        Ok(count)
-    }
-}
-
 /// Visits each entry, with its path relative to the archive's root. Refuses paths that lead out of it.
 pub(crate) fn for_each(mut file: &File, mut visit: impl FnMut(PathBuf, &mut Entry<'_, '_>) -> Result<()>) -> Result<()> {
     file.rewind()?;
     let (budget, length) = (Cell::new(HEADER_BYTES_MAX), file.metadata()?.len());
-    let mut archive = tar::Archive::new(Bounded { reader: BufReader::new(file), budget: &budget });
+    let mut archive = tar::Archive::new(Metered::new(BufReader::new(file), &budget));
     for (index, entry) in archive.entries().map_err(malformed)?.enumerate() {
         let mut entry = entry.map_err(malformed)?;
         let is_cut_off = entry.raw_file_position().saturating_add(entry.size()) > length;

@@ -9,7 +9,8 @@ use hyper::StatusCode;
 
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, derive_more::Display)]
+#[display("{message}")]
 pub(crate) struct Error {
     pub(crate) status: StatusCode,
     pub(crate) message: String,
@@ -53,12 +54,6 @@ impl Error {
     /// Returns whether a machine no longer exists.
     pub(crate) fn is_gone(&self) -> bool {
         self.is(ErrorCode::Ended) || self.is(ErrorCode::UnknownMachine)
-    }
-}
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
     }
 }
 

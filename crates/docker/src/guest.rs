@@ -7,9 +7,10 @@ use std::time::Duration;
 use agent::build::{BuildRequest, Unpack};
 use agent::client::GuestError;
 use agent::protocol::workload::WorkloadRequest;
-use agent::protocol::{Exit, Failed, FromAgent, PIECE, ToAgent};
+use agent::protocol::{Failed, FromAgent, PIECE, ToAgent};
 use agent::sandbox::{ProgramAction, ProgramSelector};
 use api::client::Client;
+use hyper::StatusCode;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -70,20 +71,12 @@ pub(crate) fn unexpected() -> Error {
     GuestError::Unexpected.into()
 }
 
-pub(crate) fn exit_code(exit: Exit) -> i32 {
-    match exit {
-        Exit::Status(status) => status,
-        Exit::Signal(signal) => 128 + (signal & 0x7F),
-    }
-}
-
 /// Forwards the next piece of input to a program. `None` closes the program's input.
 pub(crate) async fn feed(guest: &mut Guest, which: &ProgramSelector, input: Option<Vec<u8>>) -> Result<()> {
     let what = input.map_or(ProgramAction::InputEnd, ProgramAction::Input);
     let message = ToAgent::Tell { which: which.clone(), what };
     loop {
-        guest.sender.send(&message).await?;
-        match guest.receiver.receive().await {
+        match guest.round_trip(&message).await {
             Err(GuestError::Failed(Failed { errno: EAGAIN, .. })) => tokio::time::sleep(INPUT_DELAY).await,
             response => return Ok(response.map(drop)?),
         }
@@ -115,26 +108,31 @@ pub(crate) async fn unpack(guest: &mut Guest, directory: &str, owner: Option<Str
 
 /// Receives the next piece of an archive, or `None` at its end.
 pub(crate) async fn next_piece(guest: &mut Guest) -> Result<Option<Vec<u8>>> {
-    match in_time(guest.receiver.receive()).await? {
-        FromAgent::Data(piece) => Ok(Some(piece)),
-        FromAgent::Done => Ok(None),
-        _ => Err(unexpected()),
-    }
+    in_time(guest.receiver.next_piece()).await
 }
 
 /// Saves the tar archive of a path to a temporary file.
 pub(crate) async fn download(guest: &mut Guest, path: String) -> Result<File> {
-    guest.sender.send(&ToAgent::Get { path }).await?;
-    let (mut file, mut bytes) = (tokio::fs::File::from_std(tempfile::tempfile()?), 0);
+    save_response(guest, &ToAgent::Get { path }, archives::BYTES_MAX).await
+}
+
+/// Saves the response to a request in a temporary file.
+pub(crate) async fn save_response(guest: &mut Guest, request: &ToAgent, bytes_max: u64) -> Result<File> {
+    guest.sender.send(request).await?;
+
+    let mut file = tokio::io::BufWriter::with_capacity(1 << 20, tokio::fs::File::from_std(tempfile::tempfile()?));
+    let mut bytes = 0;
     while let Some(piece) = next_piece(guest).await? {
         bytes += piece.len() as u64;
-        if bytes > archives::BYTES_MAX {
-            return Err(archives::too_large());
+        if bytes > bytes_max {
+            let message = format!("the files, or their list, are larger than {} MiB", bytes_max >> 20);
+            return Err(Error::new(StatusCode::PAYLOAD_TOO_LARGE, message));
         }
         file.write_all(&piece).await?;
     }
+
     file.flush().await?;
-    Ok(file.into_std().await)
+    Ok(file.into_inner().into_std().await)
 }
 
 /// Returns the exit code for a program that could not be started, and the cause in the words that clients look for.

@@ -1,7 +1,5 @@
 //! Typed access to the cluster's records. Each is JSON under `docker/1/KIND/ID`, where 1 is the version of this format.
 
-use std::ops::Deref;
-
 use api::client::Client;
 use api::wire::{ChangeRecordsRequest, RecordChange};
 use serde::Serialize;
@@ -15,19 +13,12 @@ pub(crate) trait Record: Serialize + DeserializeOwned + Clone + Send + Sync {
 }
 
 /// A record as it was read.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Deref)]
 pub(crate) struct Stored<T> {
     pub(crate) key: String,
     text: Secret,
+    #[deref]
     pub(crate) value: T,
-}
-
-impl<T> Deref for Stored<T> {
-    type Target = T;
-
-    fn deref(&self) -> &T {
-        &self.value
-    }
 }
 
 impl<T: Record> Stored<T> {

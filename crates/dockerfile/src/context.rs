@@ -8,6 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::{Component, Path, PathBuf};
 
+use agent::archive::Metered;
 use tar::EntryType;
 
 use crate::paths::{components, has_wildcard, segment_pattern};
@@ -95,7 +96,7 @@ impl Context {
         let malformed = |_: io::Error| ContextError::Malformed;
         let length = (&file).seek(SeekFrom::End(0)).and_then(|length| (&file).rewind().map(|()| length)).map_err(malformed)?;
         let budget = Cell::new(HEADER_BYTES_MAX);
-        let mut archive = tar::Archive::new(Budgeted { file: &file, budget: &budget });
+        let mut archive = tar::Archive::new(Metered::new(&file, &budget));
         let (mut items, mut name_bytes, mut bytes) = (BTreeMap::from([(PathBuf::new(), IMPLIED_DIRECTORY)]), 0, 0_u64);
         for entry in archive.entries_with_seek().map_err(malformed)? {
             let entry = entry.map_err(malformed)?;
@@ -243,26 +244,6 @@ fn normal(path: &Path) -> Result<PathBuf, ContextError> {
         return Err(ContextError::Malformed);
     }
     Ok(path.components().filter(|part| matches!(part, Component::Normal(_))).collect())
-}
-
-/// A file of which only `budget` bytes may be read. The `tar` crate keeps long names and extended headers of any size in memory.
-struct Budgeted<'a> {
-    file: &'a File,
-    budget: &'a Cell<u64>,
-}
-
-impl Read for Budgeted<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.file.read(buffer)?;
-        self.budget.set(self.budget.get().checked_sub(count as u64).ok_or(io::ErrorKind::InvalidData)?);
-        Ok(count)
-    }
-}
-
-impl Seek for Budgeted<'_> {
-    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        self.file.seek(to)
-    }
 }
 
 /// Reads a file independently of other readers.

@@ -14,6 +14,7 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use builds::{BUILD_TIMEOUT, Frontend, Recipe};
 use futures_util::StreamExt;
+use identity::clock::now_ms;
 use node::settings::generate_secret;
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -27,7 +28,7 @@ use crate::access::check_level;
 use crate::error::{JsonBody, parse_json, query, read_body};
 use crate::recipe::{SdkRecipe, SdkStep};
 use crate::resources::Resources;
-use crate::sandbox::{date, now_ms, secrets_equal};
+use crate::sandbox::{date, secrets_equal};
 use crate::templates::{name_of, tagged};
 use crate::{Gateway, Origin, Refusal, forward, header_text, segment_after};
 

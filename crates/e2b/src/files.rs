@@ -15,6 +15,7 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use futures_util::{StreamExt, TryStreamExt};
+use identity::clock::now_ms;
 use machines::guest::file_request;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
@@ -25,7 +26,7 @@ use tokio_util::io::{ReaderStream, StreamReader};
 use crate::error::query;
 use crate::filesystem::entry;
 use crate::local::{LocalSandbox, protocol_error, round_trip, write};
-use crate::sandbox::{Sandbox, now_ms, secrets_equal};
+use crate::sandbox::{Sandbox, secrets_equal};
 use crate::{Refusal, header_text};
 
 /// Maximum number of bytes of a multipart form that have been read but not written to a file. The parser may hold them in
@@ -78,10 +79,7 @@ pub(crate) async fn download(local: &LocalSandbox, head: Parts) -> Result<Respon
         return Err(protocol_error());
     }
     let content = futures_util::stream::try_unfold(connection, |mut connection| async move {
-        Ok::<_, io::Error>(match connection.receiver.receive().await.map_err(io::Error::other)? {
-            FromAgent::Data(piece) => Some((piece, connection)),
-            _ => None,
-        })
+        connection.receiver.next_piece().await.map(|piece| Some((piece?, connection)))
     });
     let name = utf8_percent_encode(path.rsplit('/').next().unwrap_or_default(), NON_ALPHANUMERIC);
     // Forces a download: a browser must not run a sandbox's file as a page of the gateway's origin.

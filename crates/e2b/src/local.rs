@@ -1,7 +1,6 @@
 //! Connections to the agent of a sandbox that runs on this node.
 
 use std::collections::{BTreeMap, HashMap};
-use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,21 +45,13 @@ pub(crate) struct SandboxState {
 }
 
 /// Connection to the agent, with the permit for one of the machine's streams.
-pub(crate) struct Connection(pub(crate) Agent, pub(crate) OwnedSemaphorePermit);
-
-impl Deref for Connection {
-    type Target = Agent;
-
-    fn deref(&self) -> &Agent {
-        &self.0
-    }
-}
-
-impl DerefMut for Connection {
-    fn deref_mut(&mut self) -> &mut Agent {
-        &mut self.0
-    }
-}
+#[derive(derive_more::Deref, derive_more::DerefMut)]
+pub(crate) struct Connection(
+    #[deref]
+    #[deref_mut]
+    pub(crate) Agent,
+    pub(crate) OwnedSemaphorePermit,
+);
 
 /// Sandbox that runs on this node.
 pub(crate) struct LocalSandbox {
@@ -155,12 +146,12 @@ async fn remove_state_on_exit(gateway: Arc<Gateway>, id: MachineId) {
 }
 
 pub(crate) async fn check_revision(guest: &mut Agent) -> Result<(), GuestError> {
-    guest::check_revision(guest, "cannot serve E2B's SDKs").await
+    guest.check_revision("cannot serve E2B's SDKs").await
 }
 
 /// Sends a request, and returns the first response.
 pub(crate) async fn round_trip(guest: &mut Agent, request: &ToAgent) -> Result<FromAgent, Refusal> {
-    Ok(guest::round_trip(guest, request).await?)
+    Ok(guest.round_trip(request).await?)
 }
 
 pub(crate) fn protocol_error() -> Refusal {
@@ -175,20 +166,7 @@ pub(crate) async fn write(guest: &mut Agent, order: &ToAgent, content: impl Asyn
 /// Reads the environment variables of a sandbox. They are stored in the guest, so that forks, snapshots and paused machines
 /// keep them, and the cluster's log never sees them.
 pub(crate) async fn variables(guest: &mut Agent) -> Result<BTreeMap<String, String>, Refusal> {
-    match round_trip(guest, &file_request("0", VARIABLES, FileOperation::Read)).await {
-        Err(refusal) if refusal.status == StatusCode::NOT_FOUND => return Ok(BTreeMap::new()),
-        Err(refusal) => return Err(refusal),
-        Ok(FromAgent::File(_)) => {}
-        Ok(_) => return Err(protocol_error()),
-    }
-    let mut bytes = Vec::new();
-    loop {
-        match guest.receiver.receive().await? {
-            FromAgent::Data(piece) if bytes.len() < VARIABLES_BYTES_MAX => bytes.extend(piece),
-            FromAgent::Done => break,
-            _ => return Err(protocol_error()),
-        }
-    }
+    let bytes = guest::variables(guest).await?;
     let text = String::from_utf8_lossy(&bytes);
     Ok(text.split('\0').filter_map(|one| one.split_once('=')).map(|(name, value)| (name.into(), value.into())).collect())
 }

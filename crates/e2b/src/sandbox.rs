@@ -1,7 +1,6 @@
 //! Representation of a machine as an SDK's sandbox.
 
 use std::collections::BTreeMap;
-use std::time::UNIX_EPOCH;
 
 use api::wire::Egress;
 use axum::http::StatusCode;
@@ -147,10 +146,6 @@ pub(crate) fn secrets_equal(one: &str, other: &str) -> bool {
 /// immediately.
 pub(crate) fn lifetime_ms(seconds: u32) -> u64 {
     (u64::from(seconds) * 1000).max(1)
-}
-
-pub(crate) fn now_ms() -> u64 {
-    identity::clock::wall().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis().try_into().unwrap_or(u64::MAX))
 }
 
 pub(crate) fn date(unix_ms: u64) -> String {

@@ -8,6 +8,7 @@ use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use axum::{Extension, Json};
+use identity::clock::now_ms;
 use machines::guest::shell;
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
@@ -19,9 +20,7 @@ use crate::create::{Network, Size};
 use crate::error::{JsonBody, query};
 use crate::local::{LocalSandbox, with_timeout};
 use crate::paging::page;
-use crate::sandbox::{
-    DEFAULT_LIFETIME_S, NO_NETWORK, Sandbox, WITHOUT_MEMORY, check_running, date, lifetime_ms, now_ms, unix_ms_of,
-};
+use crate::sandbox::{DEFAULT_LIFETIME_S, NO_NETWORK, Sandbox, WITHOUT_MEMORY, check_running, date, lifetime_ms, unix_ms_of};
 use crate::{Gateway, Origin, Refusal};
 
 /// Body of the requests that connect to, pause, resume or extend a sandbox.

@@ -260,10 +260,7 @@ pub(crate) async fn read(mut mounted: Mounted) -> Result<Response, Refusal> {
         return Err(protocol_error());
     };
     let content = futures_util::stream::try_unfold(mounted, |mut mounted| async move {
-        Ok::<_, io::Error>(match mounted.guest.receiver.receive().await.map_err(io::Error::other)? {
-            FromAgent::Data(piece) => Some((piece, mounted)),
-            _ => None,
-        })
+        mounted.guest.receiver.next_piece().await.map(|piece| Some((piece?, mounted)))
     });
     let headers = [(header::CONTENT_TYPE, "application/octet-stream"), (header::CONTENT_DISPOSITION, "attachment")];
     Ok((headers, Body::from_stream(content)).into_response())

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType, SignatureAlgorithm,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+    PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType, SignatureAlgorithm,
 };
 use rustls::RootCertStore;
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
@@ -16,7 +16,7 @@ use types::{Digest, Name};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 use crate::certificate::{
-    CLOCK_SKEW, Certificate, CertificateError, Fingerprint, IdentityError, Role, first_of, name_of, provider,
+    CLOCK_SKEW, Certificate, CertificateError, Fingerprint, IdentityError, Role, first_of, name_of, node_parameters, provider,
 };
 use crate::clock;
 use crate::pem;
@@ -32,7 +32,8 @@ pub const NODE_VALIDITY: Duration = Duration::from_hours(90 * 24);
 const CPU_MODEL_URI: &str = "farfork://cpu-model/";
 
 /// A CA certificate: the trust anchor for the nodes of a cluster.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Root({fingerprint})")]
 pub struct Root {
     der: CertificateDer<'static>,
     fingerprint: Fingerprint,
@@ -101,13 +102,10 @@ impl Root {
     }
 }
 
-impl fmt::Debug for Root {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Root").field("fingerprint", &self.fingerprint).finish_non_exhaustive()
-    }
-}
-
 /// A CA and its private key. Anyone with the key can issue node certificates.
+#[derive(derive_more::Debug)]
+// Omits the private key.
+#[debug("Authority({root:?})")]
 pub struct Authority {
     root: Root,
     root_pem: String,
@@ -202,25 +200,12 @@ impl Authority {
         not_after: SystemTime,
     ) -> Result<String, IdentityError> {
         let failed = |source| IdentityError::Generate { source };
-        let mut params = CertificateParams::default();
         let uri = name_of(shown.peer().node, role);
-        params.subject_alt_names = vec![SanType::URI(uri.try_into().map_err(failed)?)];
-        params.distinguished_name = DistinguishedName::new();
-        params.distinguished_name.push(DnType::CommonName, name.as_str());
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        params.not_before = not_before.into();
-        params.not_after = not_after.into();
+        let params = node_parameters(uri, name.as_str(), not_before..not_after).map_err(failed)?;
         let ours = parameters();
         let issuer = Issuer::from_params(&ours, &self.key);
         let certificate = params.signed_by(&NodeKey::of(shown)?, &issuer).map_err(failed)?;
         Ok(format!("{}{}", certificate.pem(), self.root_pem))
-    }
-}
-
-impl fmt::Debug for Authority {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Authority").field("root", &self.root).finish_non_exhaustive()
     }
 }
 

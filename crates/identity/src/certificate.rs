@@ -5,6 +5,7 @@
 //! `farfork://node/<uuid>?role=learner`, and its display name is the common name. Other fields are ignored.
 
 use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -42,7 +43,8 @@ const NAME_MAX: usize = 64;
 const SCHEME: &str = "farfork://node/";
 
 /// A node's role in Raft.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::Display, strum::EnumString)]
+#[strum(serialize_all = "lowercase")]
 pub enum Role {
     /// A voting member, counted in the quorum.
     Voter,
@@ -50,30 +52,9 @@ pub enum Role {
     Learner,
 }
 
-impl Role {
-    const fn name(self) -> &'static str {
-        match self {
-            Self::Voter => "voter",
-            Self::Learner => "learner",
-        }
-    }
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
-    }
-}
-
 /// BLAKE3 digest of a DER certificate, used to identify it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
 pub struct Fingerprint(pub Digest);
-
-impl fmt::Display for Fingerprint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
 
 /// Node details from a certificate. They are authenticated only if they come from a completed TLS handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -141,6 +122,9 @@ impl Certificate {
 }
 
 /// A node's certificate and key.
+#[derive(derive_more::Debug)]
+// Omits the private key.
+#[debug("Identity({:?})", certificate.peer)]
 pub struct Identity {
     certificate: Certificate,
     certificate_pem: String,
@@ -196,14 +180,7 @@ impl Identity {
         not_after: SystemTime,
     ) -> Result<Self, IdentityError> {
         let failed = |source| IdentityError::Generate { source };
-        let mut params = CertificateParams::default();
-        params.subject_alt_names = vec![SanType::URI(name_of(node, role).try_into().map_err(failed)?)];
-        params.distinguished_name = DistinguishedName::new();
-        params.distinguished_name.push(DnType::CommonName, "farfork node");
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        params.not_before = not_before.into();
-        params.not_after = not_after.into();
+        let params = node_parameters(name_of(node, role), "farfork node", not_before..not_after).map_err(failed)?;
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
         let certificate = params.self_signed(&key).map_err(failed)?;
         Self::from_pem(certificate.pem().as_bytes(), key.serialize_pem().as_bytes())
@@ -274,12 +251,6 @@ impl Identity {
     }
 }
 
-impl fmt::Debug for Identity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Identity").field("peer", &self.certificate.peer).finish_non_exhaustive()
-    }
-}
-
 /// Returns the DER bytes of the first certificate in an untrusted PEM file.
 pub(crate) fn first_of(pem: &[u8]) -> Result<CertificateDer<'static>, CertificateError> {
     if pem.len() > PEM_SIZE_MAX {
@@ -310,7 +281,7 @@ fn parse(der: &[u8]) -> Result<Peer, CertificateError> {
     let [GeneralName::URI(name)] = names else { return Err(CertificateError::NoNode) };
     let (node, role) = name.strip_prefix(SCHEME).and_then(|rest| rest.split_once("?role=")).ok_or(CertificateError::NoNode)?;
     let node = Uuid::try_parse(node).map_err(|_| CertificateError::NoNode)?;
-    let role = [Role::Voter, Role::Learner].into_iter().find(|known| known.name() == role);
+    let role = role.parse::<Role>().ok();
     let role = role.ok_or(CertificateError::NoNode)?;
     let validity = certificate.validity();
     let named = certificate.subject().iter_common_name().next().and_then(|name| name.as_str().ok()).unwrap_or_default();
@@ -322,6 +293,19 @@ fn parse(der: &[u8]) -> Result<Peer, CertificateError> {
         not_before: time(validity.not_before.timestamp())?,
         not_after: time(validity.not_after.timestamp())?,
     })
+}
+
+/// Returns the contents of a node's certificate.
+pub(crate) fn node_parameters(uri: String, name: &str, valid: Range<SystemTime>) -> Result<CertificateParams, rcgen::Error> {
+    let mut params = CertificateParams::default();
+    params.subject_alt_names = vec![SanType::URI(uri.try_into()?)];
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    params.not_before = valid.start.into();
+    params.not_after = valid.end.into();
+    Ok(params)
 }
 
 /// Returns the subject alternative name for a node.

@@ -27,3 +27,9 @@ pub fn wall() -> SystemTime {
     let by = Duration::from_secs(off.unsigned_abs());
     if off < 0 { SystemTime::now() - by } else { SystemTime::now() + by }
 }
+
+/// The time of [`wall`] in milliseconds since the Unix epoch.
+#[must_use]
+pub fn now_ms() -> u64 {
+    types::time::unix_ms(wall())
+}

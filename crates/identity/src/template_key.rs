@@ -1,6 +1,5 @@
 //! Ed25519 signatures of image digests.
 
-use std::fmt;
 use std::str::FromStr;
 
 use crate::pem::{self, PemError};
@@ -25,11 +24,13 @@ const PKCS8_PREFIX: [u8; 16] = [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 
 pub struct SigningKey(Ed25519KeyPair);
 
 /// A public key, written as `ed25519:` and 64 hex digits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{PREFIX}{}", hex::encode(_0))]
 pub struct PublicKey([u8; 32]);
 
 /// A signature, written as its public key, a colon and 128 hex digits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{key}:{}", hex::encode(bytes))]
 pub struct Signature {
     key: PublicKey,
     bytes: [u8; 64],
@@ -127,18 +128,6 @@ impl FromStr for Signature {
     fn from_str(text: &str) -> Result<Self, KeyError> {
         let parse = |(key, bytes): (&str, &str)| Some(Self { key: key.parse().ok()?, bytes: from_hex(bytes)? });
         text.rsplit_once(':').and_then(parse).ok_or(KeyError::Signature)
-    }
-}
-
-impl fmt::Display for PublicKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{PREFIX}{}", hex::encode(self.0))
-    }
-}
-
-impl fmt::Display for Signature {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.key, hex::encode(self.bytes))
     }
 }
 

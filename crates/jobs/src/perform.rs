@@ -4,7 +4,7 @@
 use std::os::unix::net::UnixStream;
 
 use agent::client::{self, Evaluated, FARFORK_FAILURE_STATUS, GuestError};
-use agent::protocol::{Exit, Failed, FromAgent, ToAgent};
+use agent::protocol::{Failed, FromAgent, ToAgent};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::outputs::record::Capture;
@@ -103,8 +103,7 @@ pub async fn interrupt(guest: &mut Guest) -> Result<(), GuestError> {
 async fn put(guest: &mut Guest, directory: &str, archive: &[u8]) -> Result<Option<Failed>, GuestError> {
     guest.sender.send(&ToAgent::Put { path: directory.to_owned() }).await?;
     guest.sender.send_data(archive).await?;
-    guest.sender.send(&ToAgent::DataEnd).await?;
-    match guest.receiver.receive().await {
+    match guest.round_trip(&ToAgent::DataEnd).await {
         Ok(FromAgent::Done) => Ok(None),
         Err(GuestError::Failed(failed)) => Ok(Some(failed)),
         Ok(_) => Err(GuestError::Unexpected),
@@ -143,8 +142,7 @@ async fn exec(guest: &mut Guest, payload: &Payload, context: TaskContext<'_>, lo
         let (is_stderr, piece) = match guest.receiver.receive().await? {
             FromAgent::Stdout(piece) => (false, piece),
             FromAgent::Stderr(piece) => (true, piece),
-            FromAgent::Exited(Exit::Status(status)) => return Ok(Done { status, ..Done::default() }),
-            FromAgent::Exited(Exit::Signal(signal)) => return Ok(Done { status: 128 + (signal & 0x7F), ..Done::default() }),
+            FromAgent::Exited(exit) => return Ok(Done { status: exit.code(), ..Done::default() }),
             _ => return Err(GuestError::Unexpected),
         };
         log.lock().output.add(is_stderr, &piece, payload.output_limit);

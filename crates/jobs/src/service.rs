@@ -129,20 +129,16 @@ impl Submission {
 const LOG_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Operations on jobs.
+#[derive(derive_new::new)]
 pub struct Jobs {
     pub(crate) local: Arc<LocalNode>,
     quotas: Arc<Quotas>,
     pub(crate) templates: Arc<Templates>,
+    #[new(default)]
     pub(crate) runner: OnceLock<JobRunner>,
 }
 
 impl Jobs {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(local: &Arc<LocalNode>, quotas: &Arc<Quotas>, templates: &Arc<Templates>) -> Arc<Self> {
-        Arc::new(Self { local: local.clone(), quotas: quotas.clone(), templates: templates.clone(), runner: OnceLock::new() })
-    }
-
     /// Submits a job, and returns once a majority of the voters has persisted it. Submitting again with the same idempotency
     /// key returns the same job.
     ///

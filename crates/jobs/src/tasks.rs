@@ -14,6 +14,7 @@ use control::command::Kept;
 use control::quota::Amounts;
 use control::reconcile::Run;
 use control::state::{ImageKey, JobId, JobSpec, Outcome, Task};
+use identity::clock::now_ms;
 use membership::Membership;
 use node::registry::{Exit, Origin};
 use node::service::{ForkFrom, ForkReport, ForkSpec};
@@ -432,8 +433,4 @@ impl Tasks {
     fn update_counters(&self, job: JobId, change: impl FnOnce(&mut JobHere)) {
         change(self.lock().here.entry(job).or_default());
     }
-}
-
-fn now_ms() -> u64 {
-    node::view::unix_ms(identity::clock::wall())
 }

@@ -19,6 +19,7 @@ use crate::inventory::Machines;
 use crate::locator::Locator;
 
 /// Changes the volumes of running machines.
+#[derive(derive_new::new)]
 pub struct Attachments {
     local: Arc<LocalNode>,
     quotas: Arc<Quotas>,
@@ -28,24 +29,6 @@ pub struct Attachments {
 }
 
 impl Attachments {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(
-        local: &Arc<LocalNode>,
-        quotas: &Arc<Quotas>,
-        volumes: &Arc<Volumes>,
-        locator: &Arc<Locator>,
-        machines: &Arc<Machines>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            local: local.clone(),
-            quotas: quotas.clone(),
-            volumes: volumes.clone(),
-            locator: locator.clone(),
-            machines: machines.clone(),
-        })
-    }
-
     /// Mounts volumes in a machine of this node, all or none, and describes the machine.
     ///
     /// # Errors

@@ -107,6 +107,7 @@ pub(crate) fn find_checkpoint(state: &State, caller: &Caller, given: &str) -> Re
 }
 
 /// Saves, lists and removes checkpoints.
+#[derive(derive_new::new)]
 pub struct Checkpoints {
     local: Arc<LocalNode>,
     quotas: Arc<Quotas>,
@@ -116,24 +117,6 @@ pub struct Checkpoints {
 }
 
 impl Checkpoints {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(
-        local: &Arc<LocalNode>,
-        quotas: &Arc<Quotas>,
-        templates: &Arc<Templates>,
-        volumes: &Arc<Volumes>,
-        histories: &Arc<Histories>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            local: local.clone(),
-            quotas: quotas.clone(),
-            templates: templates.clone(),
-            volumes: volumes.clone(),
-            histories: histories.clone(),
-        })
-    }
-
     /// Saves a checkpoint of a machine of this node, which keeps running.
     ///
     /// # Errors

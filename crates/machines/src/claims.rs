@@ -37,18 +37,13 @@ pub(crate) fn claims_of<'a>(state: &'a State, tenant: &'a Tenant, root: MachineI
 }
 
 /// Claims effects for machines.
+#[derive(derive_new::new)]
 pub struct EffectClaims {
     local: Arc<LocalNode>,
     histories: Arc<Histories>,
 }
 
 impl EffectClaims {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(local: &Arc<LocalNode>, histories: &Arc<Histories>) -> Arc<Self> {
-        Arc::new(Self { local: local.clone(), histories: histories.clone() })
-    }
-
     /// Claims an effect for a machine of this node, or records the result of one that it has won.
     ///
     /// # Errors

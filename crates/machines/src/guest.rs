@@ -49,23 +49,6 @@ impl AgentError {
     }
 }
 
-/// Checks that the agent is new enough for file operations and background programs.
-///
-/// # Errors
-/// [`GuestError::Older`] with `consequence` if it is too old; other errors if the connection fails.
-pub async fn check_revision(agent: &mut Agent, consequence: &'static str) -> Result<(), GuestError> {
-    if agent.capabilities().await?.sandbox { Ok(()) } else { Err(GuestError::Older(consequence)) }
-}
-
-/// Sends a request, and returns the first response.
-///
-/// # Errors
-/// [`GuestError`] if the agent refuses the request, or the connection fails.
-pub async fn round_trip(agent: &mut Agent, request: &ToAgent) -> Result<FromAgent, GuestError> {
-    agent.sender.send(request).await?;
-    agent.receiver.receive().await
-}
-
 /// Sends a request to write a file, followed by the content. Returns the file's metadata.
 ///
 /// # Errors
@@ -100,7 +83,7 @@ pub async fn send_content(
         }
         agent.sender.send_data(&chunk[..count]).await?;
     }
-    Ok(round_trip(agent, &ToAgent::DataEnd).await?)
+    Ok(agent.round_trip(&ToAgent::DataEnd).await?)
 }
 
 /// Runs a program until it exits, and returns about the first MiB of its standard output and standard error.

@@ -94,18 +94,13 @@ pub(crate) fn inspection(from: api::wire::ForkSource, tenant: &Tenant) -> ForkRe
 pub(crate) const COMPARE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// Access to machines' histories, on other nodes and in the Raft log.
+#[derive(derive_new::new)]
 pub struct Histories {
     local: Arc<LocalNode>,
     locator: Arc<Locator>,
 }
 
 impl Histories {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(local: &Arc<LocalNode>, locator: &Arc<Locator>) -> Arc<Self> {
-        Arc::new(Self { local: local.clone(), locator: locator.clone() })
-    }
-
     pub(crate) fn locator(&self) -> &Locator {
         &self.locator
     }

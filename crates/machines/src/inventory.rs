@@ -41,6 +41,7 @@ const KILL_ATTEMPTS: usize = 5;
 const SAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Operations on existing machines.
+#[derive(derive_new::new)]
 pub struct Machines {
     local: Arc<LocalNode>,
     secrets: Arc<SecretStore>,
@@ -48,29 +49,11 @@ pub struct Machines {
     checkpoints: Arc<Checkpoints>,
     pauses: Arc<Pauses>,
     /// Machines whose new lifetime has yet to be written into their checkpoints.
+    #[new(default)]
     unsaved: Mutex<HashSet<MachineId>>,
 }
 
 impl Machines {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(
-        local: &Arc<LocalNode>,
-        secrets: &Arc<SecretStore>,
-        locator: &Arc<Locator>,
-        checkpoints: &Arc<Checkpoints>,
-        pauses: &Arc<Pauses>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            local: local.clone(),
-            secrets: secrets.clone(),
-            locator: locator.clone(),
-            checkpoints: checkpoints.clone(),
-            pauses: pauses.clone(),
-            unsaved: Mutex::default(),
-        })
-    }
-
     /// Lists the machines of all nodes, oldest first. For a forwarded request, lists only this node's.
     ///
     /// # Errors

@@ -15,6 +15,7 @@ use crate::locator::Locator;
 use crate::networks::{Networks, unqualify};
 
 /// Connects running machines to private networks, and disconnects them.
+#[derive(derive_new::new)]
 pub struct Joins {
     local: Arc<LocalNode>,
     locator: Arc<Locator>,
@@ -23,22 +24,6 @@ pub struct Joins {
 }
 
 impl Joins {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(
-        local: &Arc<LocalNode>,
-        locator: &Arc<Locator>,
-        checkpoints: &Arc<Checkpoints>,
-        networks: &Arc<Networks>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            local: local.clone(),
-            locator: locator.clone(),
-            checkpoints: checkpoints.clone(),
-            networks: networks.clone(),
-        })
-    }
-
     /// Replaces the private networks of a machine of this node.
     ///
     /// # Errors

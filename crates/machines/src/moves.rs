@@ -32,13 +32,13 @@ use node::published::{Ports, Published};
 use node::registry::Machine;
 use node::service::{ForkSpec, Offer, Transition};
 use node::settings::Record;
-use node::view::us;
 use node::{MachineGuard, MachineSettings, NodeError, Service, history};
 use parking_lot::Mutex;
 use storage::paused::CANDIDATES_MAX;
 use storage::volumes::Volumes;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use types::time::us;
 use types::{Guard, MachineId, NodeId, Reason};
 use uuid::Uuid;
 
@@ -75,39 +75,22 @@ struct Leaving {
 }
 
 /// Moves machines between nodes.
+#[derive(derive_new::new)]
 pub struct Moves {
     local: Arc<LocalNode>,
     histories: Arc<Histories>,
     checkpoints: Arc<Checkpoints>,
     volumes: Arc<Volumes>,
     forks: Arc<Forks>,
+    #[new(default)]
     arrivals: Arc<Arrivals>,
+    #[new(default)]
     failed_moves: Mutex<BTreeMap<MachineId, String>>,
+    #[new(default)]
     abandoned: Notify,
 }
 
 impl Moves {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(
-        local: &Arc<LocalNode>,
-        histories: &Arc<Histories>,
-        checkpoints: &Arc<Checkpoints>,
-        volumes: &Arc<Volumes>,
-        forks: &Arc<Forks>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            local: local.clone(),
-            histories: histories.clone(),
-            checkpoints: checkpoints.clone(),
-            volumes: volumes.clone(),
-            forks: forks.clone(),
-            arrivals: Arc::default(),
-            failed_moves: Mutex::default(),
-            abandoned: Notify::new(),
-        })
-    }
-
     /// Moves a machine of this node to another one, by default any with room.
     ///
     /// # Errors

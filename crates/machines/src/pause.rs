@@ -88,6 +88,8 @@ impl Resuming {
 }
 
 /// Pauses and resumes machines.
+#[derive(derive_new::new)]
+#[allow(clippy::too_many_arguments, reason = "`new` takes each service that it uses")]
 pub struct Pauses {
     local: Arc<LocalNode>,
     quotas: Arc<Quotas>,
@@ -98,41 +100,14 @@ pub struct Pauses {
     checkpoints: Arc<Checkpoints>,
     volumes: Arc<Volumes>,
     forks: Arc<Forks>,
+    #[new(value = "Semaphore::new(node::cores::scale(PAUSE_CONCURRENCY))")]
     slots: Semaphore,
     /// The machines that this node is resuming. The registry has them only once they are loaded.
+    #[new(default)]
     resuming: Mutex<Vec<Weak<Record>>>,
 }
 
 impl Pauses {
-    /// Creates the service.
-    #[must_use]
-    #[expect(clippy::too_many_arguments, reason = "one for each service that this one calls")]
-    pub fn new(
-        local: &Arc<LocalNode>,
-        quotas: &Arc<Quotas>,
-        files: &Arc<StoredFiles>,
-        paused: &Arc<PausedImages>,
-        bucket: &Arc<BucketTier>,
-        locator: &Arc<Locator>,
-        checkpoints: &Arc<Checkpoints>,
-        volumes: &Arc<Volumes>,
-        forks: &Arc<Forks>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            local: local.clone(),
-            quotas: quotas.clone(),
-            files: files.clone(),
-            paused: paused.clone(),
-            bucket: bucket.clone(),
-            locator: locator.clone(),
-            checkpoints: checkpoints.clone(),
-            volumes: volumes.clone(),
-            forks: forks.clone(),
-            slots: Semaphore::new(node::cores::scale(PAUSE_CONCURRENCY)),
-            resuming: Mutex::default(),
-        })
-    }
-
     /// Pauses a machine of this node.
     ///
     /// # Errors

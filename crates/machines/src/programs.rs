@@ -17,7 +17,7 @@ use tokio::io::AsyncRead;
 use tokio::sync::mpsc;
 use types::MachineId;
 
-use crate::guest::{self, Agent, AgentError, round_trip};
+use crate::guest::{self, Agent, AgentError};
 use crate::locator::Locator;
 use crate::output::{self, Output, Outputs};
 
@@ -46,18 +46,13 @@ pub fn exit_answer(exit: Exit) -> ExecAnswer {
 }
 
 /// Runs programs and accesses files in guests.
+#[derive(derive_new::new)]
 pub struct Programs {
     local: Arc<LocalNode>,
     locator: Arc<Locator>,
 }
 
 impl Programs {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(local: &Arc<LocalNode>, locator: &Arc<Locator>) -> Arc<Self> {
-        Arc::new(Self { local: local.clone(), locator: locator.clone() })
-    }
-
     /// Starts a program.
     ///
     /// # Errors
@@ -142,7 +137,7 @@ impl Programs {
     pub async fn open_file(&self, caller: &Caller, given: &str, file: FileQuery) -> Result<Agent, OperationError> {
         let request = self.file_request(caller, given, file, FileOperation::Read).await?;
         let (id, mut agent) = self.agent_of(caller, given).await?;
-        match self.in_time(id, round_trip(&mut agent, &request), file_code).await? {
+        match self.in_time(id, agent.round_trip(&request), file_code).await? {
             FromAgent::File(_) => Ok(agent),
             _ => Err(GuestError::Unexpected.into()),
         }
@@ -164,7 +159,7 @@ impl Programs {
         }
         let request = self.file_request(caller, given, file, FileOperation::Write { attributes: Vec::new() }).await?;
         let (id, mut agent) = self.agent_of(caller, given).await?;
-        self.in_time(id, guest::check_revision(&mut agent, OLD_AGENT), file_code).await?;
+        self.in_time(id, agent.check_revision(OLD_AGENT), file_code).await?;
         match guest::write_file(&mut agent, &request, content).await {
             Ok(entry) => Ok(file_view(entry)),
             Err(AgentError::Guest(GuestError::Failed(failed))) => Err(refusal(file_code(&failed), &failed)),
@@ -177,12 +172,12 @@ impl Programs {
     pub(crate) async fn add_variables(&self, id: MachineId, entries: &[u8]) -> Result<(), OperationError> {
         let mut agent = Agent::pipelined(self.locator.agent(self.local.id(), id).await?).await?;
         let adding = async {
-            guest::check_revision(&mut agent, OLD_AGENT).await?;
+            agent.check_revision(OLD_AGENT).await?;
             let variables = [&guest::variables(&mut agent).await?, entries].concat();
             let request = guest::file_request("0", VARIABLES, FileOperation::Write { attributes: Vec::new() });
             agent.sender.send(&request).await?;
             agent.sender.send_data(&variables).await?;
-            round_trip(&mut agent, &ToAgent::DataEnd).await.map(drop)
+            agent.round_trip(&ToAgent::DataEnd).await.map(drop)
         };
         self.in_time(id, adding, file_code).await
     }
@@ -194,7 +189,7 @@ impl Programs {
     pub async fn remove_file(&self, caller: &Caller, given: &str, file: FileQuery) -> Result<(), OperationError> {
         let request = self.file_request(caller, given, file, FileOperation::Remove).await?;
         let (id, mut agent) = self.agent_of(caller, given).await?;
-        self.in_time(id, round_trip(&mut agent, &request), file_code).await.map(drop)
+        self.in_time(id, agent.round_trip(&request), file_code).await.map(drop)
     }
 
     /// Lists a directory.
@@ -211,7 +206,7 @@ impl Programs {
         let (id, mut agent) = self.agent_of(caller, given).await?;
         let listing = async {
             let (mut entries, mut bytes) = (Vec::new(), 0);
-            let mut message = round_trip(&mut agent, &request).await?;
+            let mut message = agent.round_trip(&request).await?;
             while bytes < LIST_BYTES_MAX
                 && let FromAgent::File(entry) = message
             {
@@ -265,7 +260,7 @@ impl Programs {
             // An agent closes the connection if it does not know a request.
             Err(GuestError::Gone) => {
                 let mut agent = Agent::pipelined(self.locator.agent(self.local.id(), id).await?).await?;
-                tokio::time::timeout(RESPONSE_TIMEOUT, guest::check_revision(&mut agent, OLD_AGENT)).await.map_err(late)??;
+                tokio::time::timeout(RESPONSE_TIMEOUT, agent.check_revision(OLD_AGENT)).await.map_err(late)??;
                 Err(GuestError::Gone.into())
             }
             other => Ok(other?),
@@ -301,7 +296,7 @@ async fn send_actions(
         let request = ToAgent::Tell { which: ProgramSelector::Pid(pid), what };
         let began = tokio::time::Instant::now();
         loop {
-            match tokio::time::timeout(RESPONSE_TIMEOUT, round_trip(agent, &request)).await.map_err(late)? {
+            match tokio::time::timeout(RESPONSE_TIMEOUT, agent.round_trip(&request)).await.map_err(late)? {
                 Err(GuestError::Failed(failed)) if failed.errno == Errno::AGAIN.raw_os_error() => {}
                 result => break result.map(drop)?,
             }

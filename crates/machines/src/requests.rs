@@ -14,6 +14,7 @@ use crate::networks::Unit;
 use crate::rollbacks::Rollbacks;
 
 /// Dispatches the [`HistoryRequest`]s of other nodes.
+#[derive(derive_new::new)]
 pub struct HistoryRequests {
     local: Arc<LocalNode>,
     moves: Arc<Moves>,
@@ -23,24 +24,6 @@ pub struct HistoryRequests {
 }
 
 impl HistoryRequests {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(
-        local: &Arc<LocalNode>,
-        moves: &Arc<Moves>,
-        rollbacks: &Arc<Rollbacks>,
-        inspector: &Arc<Inspector>,
-        merges: &Arc<Merges>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            local: local.clone(),
-            moves: moves.clone(),
-            rollbacks: rollbacks.clone(),
-            inspector: inspector.clone(),
-            merges: merges.clone(),
-        })
-    }
-
     /// Carries out a request from another node.
     ///
     /// # Errors

@@ -130,6 +130,8 @@ impl Restore {
 }
 
 /// Rolls machines back, and lets children replace their parents.
+#[derive(derive_new::new)]
+#[allow(clippy::too_many_arguments, reason = "`new` takes each service that it uses")]
 pub struct Rollbacks {
     local: Arc<LocalNode>,
     images: Arc<Images>,
@@ -143,33 +145,6 @@ pub struct Rollbacks {
 }
 
 impl Rollbacks {
-    /// Creates the service.
-    #[must_use]
-    #[expect(clippy::too_many_arguments, reason = "one for each service that this one calls")]
-    pub fn new(
-        local: &Arc<LocalNode>,
-        images: &Arc<Images>,
-        volumes: &Arc<Volumes>,
-        locator: &Arc<Locator>,
-        histories: &Arc<Histories>,
-        checkpoints: &Arc<Checkpoints>,
-        forks: &Arc<Forks>,
-        machines: &Arc<Machines>,
-        moves: &Arc<Moves>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            local: local.clone(),
-            images: images.clone(),
-            volumes: volumes.clone(),
-            locator: locator.clone(),
-            histories: histories.clone(),
-            checkpoints: checkpoints.clone(),
-            forks: forks.clone(),
-            machines: machines.clone(),
-            moves: moves.clone(),
-        })
-    }
-
     /// Returns a running or ended machine of this node to a checkpoint, by default the last one in its history. A machine that no
     /// node has is restored, by default from its newest checkpoint.
     ///

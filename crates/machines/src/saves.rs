@@ -54,6 +54,7 @@ enum Verdict {
 }
 
 /// Saves machines without a quorum, and hands them to the cluster once there is one.
+#[derive(derive_new::new)]
 pub struct Saves {
     local: Arc<LocalNode>,
     files: Arc<StoredFiles>,
@@ -65,28 +66,6 @@ pub struct Saves {
 }
 
 impl Saves {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(
-        local: &Arc<LocalNode>,
-        files: &Arc<StoredFiles>,
-        paused: &Arc<PausedImages>,
-        importer: &Arc<Importer>,
-        volumes: &Arc<Volumes>,
-        locator: &Arc<Locator>,
-        histories: &Arc<Histories>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            local: local.clone(),
-            files: files.clone(),
-            paused: paused.clone(),
-            importer: importer.clone(),
-            volumes: volumes.clone(),
-            locator: locator.clone(),
-            histories: histories.clone(),
-        })
-    }
-
     /// Stops a machine and saves it to this node's store, whatever its tenant's quota. It then stays stopped until
     /// [`Self::leave`]. `paused_with` marks it as part of a group.
     pub(crate) async fn save(&self, guard: &MachineGuard, paused_with: Option<Uuid>) -> Result<SavedMachine, OperationError> {

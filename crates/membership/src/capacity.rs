@@ -21,6 +21,7 @@
 //!
 //! While machines wait, the node repeats their demand to the leader, which places no new task in that room (decision 90).
 
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -101,21 +102,6 @@ pub struct RoomRequest {
 impl RoomRequest {
     fn total(&self) -> Resources {
         self.each.times(self.count)
-    }
-}
-
-/// Counts a request as waiting until it is dropped.
-struct Waiting<'a> {
-    capacity: &'a CapacityLease,
-    room: Resources,
-    urgent: Resources,
-}
-
-impl Drop for Waiting<'_> {
-    fn drop(&mut self) {
-        let mut inner = self.capacity.lock();
-        inner.waiting = inner.waiting.less(self.room);
-        inner.urgent = inner.urgent.less(self.urgent);
     }
 }
 
@@ -258,7 +244,7 @@ impl CapacityLease {
         inner.ahead_of(priority, taken())
     }
 
-    fn enqueue(&self, room: Resources, priority: Priority) -> Waiting<'_> {
+    fn enqueue(&self, room: Resources, priority: Priority) -> impl Drop {
         let urgent = if priority == Priority::Urgent { room } else { Resources::default() };
 
         let mut inner = self.lock();
@@ -266,7 +252,11 @@ impl CapacityLease {
         inner.urgent += urgent;
         inner.demanded = None;
 
-        Waiting { capacity: self, room, urgent }
+        DropGuard::new(self, move |capacity| {
+            let mut inner = capacity.lock();
+            inner.waiting = inner.waiting.less(room);
+            inner.urgent = inner.urgent.less(urgent);
+        })
     }
 
     /// Returns the resources of all running, starting and waiting machines, if it is time to send them to the leader.

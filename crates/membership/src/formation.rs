@@ -193,7 +193,7 @@ impl Candidate {
 impl RequestHandler for Candidate {
     fn answer(&self, presented: Certificate, request: Bytes) -> BoxFuture<'static, Bytes> {
         let reply = join::read(&request).and_then(|request| match request.kind {
-            RequestKind::Clock => Ok(Reply::Clock { unix_ms: join::unix_ms() }),
+            RequestKind::Clock => Ok(Reply::Clock { unix_ms: identity::clock::now_ms() }),
             RequestKind::Form(application) if application.role == Role::Voter => {
                 application.verify(&self.key, &presented)?;
                 Ok(application.sign_reply(&self.key, &Reply::Waiting(self.name.clone())))

@@ -5,7 +5,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use bytes::Bytes;
 use control::State;
@@ -299,13 +299,8 @@ pub(crate) fn unexpected(reply: Reply) -> JoinError {
     }
 }
 
-pub(crate) fn unix_ms() -> u64 {
-    let since = clock::wall().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-}
-
 pub(crate) fn check_skew(address: SocketAddr, voter_ms: u64) -> Result<(), JoinError> {
-    let local_ms = unix_ms();
+    let local_ms = clock::now_ms();
     let by = Duration::from_millis(local_ms.abs_diff(voter_ms));
     if by > CLOCK_SKEW_MAX { Err(JoinError::Clocks { address, is_ahead: local_ms > voter_ms, by }) } else { Ok(()) }
 }
@@ -426,7 +421,7 @@ impl Membership {
         }
 
         let (name, role) = match kind {
-            RequestKind::Clock => return Ok(Reply::Clock { unix_ms: unix_ms() }),
+            RequestKind::Clock => return Ok(Reply::Clock { unix_ms: clock::now_ms() }),
             RequestKind::Renew => self.renewable(presented)?,
             RequestKind::Join { .. } | RequestKind::Replace { .. } | RequestKind::Form(_) if self.authority.is_none() => {
                 return Err(no_passphrase());

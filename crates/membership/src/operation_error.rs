@@ -146,8 +146,8 @@ impl OperationError {
         match self {
             Self::Node(error) => error.reason(),
             Self::Cluster(ClusterError::MachineLost { .. }) => Some(Reason::NodeLost),
-            Self::Elsewhere(failure) => reason_of(failure.reason.as_deref()?),
-            Self::Peer(PeerError::Refused { said, .. }) => reason_of(said.reason.as_deref()?),
+            Self::Elsewhere(failure) => failure.reason.as_deref()?.parse().ok(),
+            Self::Peer(PeerError::Refused { said, .. }) => said.reason.as_deref()?.parse().ok(),
             Self::Denied(_) | Self::Cluster(_) | Self::Peer(_) | Self::Service(_) | Self::Invalid(_) | Self::Other(..) => None,
         }
     }
@@ -183,10 +183,6 @@ impl OperationError {
 #[must_use]
 pub fn is_out_of_capacity(code: &str) -> bool {
     matches!(ErrorCode::of(code), Some(ErrorCode::NoPlace | ErrorCode::Exhausted))
-}
-
-fn reason_of(code: &str) -> Option<Reason> {
-    Reason::ALL.into_iter().find(|reason| reason.code() == code)
 }
 
 impl From<CallError> for OperationError {

@@ -197,7 +197,7 @@ pub fn machines(query: &MachinesQuery) -> Call<MachinesAnswer> {
     let label = query.label.as_ref().map(|label| format!("&label={}", segment(label)));
     let page = [query.limit.map(|limit| format!("&limit={limit}")), query.after.map(|after| format!("&after={after}"))];
     let filters: String = page.into_iter().chain([label]).flatten().collect();
-    Call::get(format!("/v1/machines?state={}{filters}", query.state.as_str()))
+    Call::get(format!("/v1/machines?state={}{filters}", query.state))
 }
 
 /// Kills machines of the receiver.

@@ -4,7 +4,7 @@
 
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
-use std::{fmt, fs, io};
+use std::{fs, io};
 
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::rand::{SecureRandom, SystemRandom};
@@ -23,6 +23,8 @@ const PASSPHRASE_BYTES_MAX: u64 = 1024;
 const GENERATED_BYTES: usize = 32;
 
 /// The passphrase that a secret is encrypted with.
+#[derive(derive_more::Debug)]
+#[debug("Passphrase(..)")]
 pub struct Passphrase(Vec<u8>);
 
 /// A secret that is encrypted with a passphrase.
@@ -127,12 +129,6 @@ impl Passphrase {
         let mut key = [0; 32];
         pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, rounds, salt, &self.0, &mut key);
         Ok(LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &key).expect("the key has 32 bytes")))
-    }
-}
-
-impl fmt::Debug for Passphrase {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Passphrase(..)")
     }
 }
 

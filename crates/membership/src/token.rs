@@ -19,7 +19,9 @@ const TEXT_MAX: usize = 2048;
 pub const ADDRESSES_MAX: usize = 8;
 
 /// A join token.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+// Omits the token's secret, so that it cannot end up in logs.
+#[debug("JoinToken({name:?}, {addresses:?})")]
 pub struct JoinToken {
     /// The addresses of voters.
     pub addresses: Vec<SocketAddr>,
@@ -74,13 +76,6 @@ impl fmt::Display for JoinToken {
         let sum = blake3::hash(&bytes);
         bytes.extend(&sum.as_bytes()[..4]);
         write!(f, "{}{}", if self.is_reusable { REUSABLE_PREFIX } else { PREFIX }, hex::encode(&bytes))
-    }
-}
-
-/// Omits the token's secret, so that it cannot end up in logs.
-impl fmt::Debug for JoinToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("JoinToken").field("addresses", &self.addresses).field("name", &self.name).finish_non_exhaustive()
     }
 }
 

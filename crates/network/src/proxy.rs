@@ -1,9 +1,9 @@
 //! The operator's HTTP proxy, through which guests' TCP connections reach the internet (decision 108).
 
+use std::io;
 use std::net::SocketAddrV4;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use std::{fmt, io};
 
 use base64::Engine;
 use hyper::body::Incoming;
@@ -45,20 +45,12 @@ pub struct HttpProxy {
 }
 
 /// The destination of a tunnel.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub(crate) enum Target {
     Address(SocketAddrV4),
     /// A validated host name, and a port.
+    #[display("{_0}:{_1}")]
     Name(String, u16),
-}
-
-impl fmt::Display for Target {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Address(address) => address.fmt(f),
-            Self::Name(name, port) => write!(f, "{name}:{port}"),
-        }
-    }
 }
 
 #[derive(Debug, Error)]

@@ -7,10 +7,10 @@
 //!                10.90.0.7  broadcast
 //! ```
 
-use std::fmt;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
+use ipnet::Ipv4Net;
 use thiserror::Error;
 
 /// Number of addresses in a machine's subnet.
@@ -28,11 +28,8 @@ pub(crate) struct Subnet {
 }
 
 /// The address range from which a node assigns guest addresses.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct GuestRange {
-    first: u32,
-    prefix: u8,
-}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+pub struct GuestRange(Ipv4Net);
 
 /// An error parsing the address range of a guest network.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -57,18 +54,18 @@ impl GuestRangeError {
 impl GuestRange {
     /// Returns the whole address range.
     #[must_use]
-    pub fn range(self) -> ipnet::Ipv4Net {
-        ipnet::Ipv4Net::new_assert(self.first.into(), self.prefix)
+    pub fn range(self) -> Ipv4Net {
+        self.0
     }
 
     /// Returns the number of machine subnets in the range.
     pub(crate) fn subnet_count(self) -> u32 {
-        (1 << (32 - self.prefix)) / ADDRESSES
+        (1 << (32 - self.0.prefix_len())) / ADDRESSES
     }
 
     /// Returns the addresses of the subnet with this zero-based index.
     pub(crate) fn subnet(self, index: u32) -> Subnet {
-        let network = self.first + index % self.subnet_count() * ADDRESSES;
+        let network = self.0.network().to_bits() + index % self.subnet_count() * ADDRESSES;
         Subnet { host: Ipv4Addr::from(network + 1), guest: Ipv4Addr::from(network + 2) }
     }
 }
@@ -77,24 +74,14 @@ impl FromStr for GuestRange {
     type Err = GuestRangeError;
 
     fn from_str(text: &str) -> Result<Self, GuestRangeError> {
-        let malformed = || GuestRangeError::Malformed(text.chars().take(64).collect());
-        let (address, prefix) = text.split_once('/').ok_or_else(malformed)?;
-        let given: Ipv4Addr = address.parse().map_err(|_| malformed())?;
-        let prefix: u8 = prefix.parse().map_err(|_| malformed())?;
-        if !(8..=TAP_PREFIX).contains(&prefix) {
-            return Err(GuestRangeError::Prefix(prefix));
+        let range: Ipv4Net = text.parse().map_err(|_| GuestRangeError::Malformed(text.chars().take(64).collect()))?;
+        if !(8..=TAP_PREFIX).contains(&range.prefix_len()) {
+            return Err(GuestRangeError::Prefix(range.prefix_len()));
         }
-        let first = u32::from(given) & (u32::MAX << (32 - prefix));
-        if first != u32::from(given) {
-            return Err(GuestRangeError::NotFirst { given, first: Ipv4Addr::from(first) });
+        if range.addr() != range.network() {
+            return Err(GuestRangeError::NotFirst { given: range.addr(), first: range.network() });
         }
-        Ok(Self { first, prefix })
-    }
-}
-
-impl fmt::Display for GuestRange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", Ipv4Addr::from(self.first), self.prefix)
+        Ok(Self(range))
     }
 }
 

@@ -16,7 +16,7 @@ use router::{FLOWS_MAX, channel};
 use rustix::net::{AddressFamily, Shutdown, SocketFlags, SocketType};
 use rustix::process::{Resource, getrlimit};
 use tokio::runtime::Handle;
-use tokio::task::AbortHandle;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::dial::dial;
 use crate::error::NetworkError;
@@ -78,13 +78,7 @@ struct Flow {
     key: FlowKey,
     route: Route,
     /// The task that opens the socket, and serves it if it leads to the node.
-    task: AbortHandle,
-}
-
-impl Drop for Flow {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
+    _task: AbortOnDropHandle<()>,
 }
 
 impl State {
@@ -290,7 +284,7 @@ impl Supervisor {
         }
 
         let task = self.runtime.spawn(Arc::clone(self).serve_flow(Arc::clone(gateway), generation, id, key, route));
-        link.flows.insert(id.serial, Flow { key, route, task: task.abort_handle() });
+        link.flows.insert(id.serial, Flow { key, route, _task: AbortOnDropHandle::new(task) });
         state.flow_count += 1;
     }
 

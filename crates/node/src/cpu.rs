@@ -15,8 +15,9 @@ use super::engine::{EngineError, ErrorKind};
 pub const SLOWER: &str = "CPU-bound programs run about 3 to 10 times slower than on the host";
 
 /// The CPU backend that runs machines.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ValueEnum, strum::Display)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum CpuChoice {
     /// Use KVM if it is available, otherwise the software CPU
     #[default]
@@ -64,16 +65,6 @@ impl CpuChoice {
                 },
             },
         }
-    }
-}
-
-impl fmt::Display for CpuChoice {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Auto => "auto",
-            Self::Kvm => "kvm",
-            Self::Soft => "soft",
-        })
     }
 }
 

@@ -6,10 +6,9 @@ use std::sync::Arc;
 
 use api::wire::{Effect, Event, EventKind, History, Inheritance};
 use types::ancestry::{Ancestry, Link, Point, Scope};
+use types::time::unix_ms;
 use types::{Digest, MachineId, Tenant};
 use uuid::Uuid;
-
-use crate::clock::unix_ms;
 
 /// Maximum number of events in a history, and of destinations in a ledger.
 const EVENTS_MAX: usize = 128;

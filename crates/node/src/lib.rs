@@ -14,7 +14,6 @@
 
 pub mod audit;
 pub mod calls;
-pub mod clock;
 pub mod cores;
 pub mod cpu;
 pub mod data;

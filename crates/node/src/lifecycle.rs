@@ -25,7 +25,8 @@ use api::wire::Lifecycle;
 use thiserror::Error;
 
 /// A step in the lifecycle of a machine.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum Step {
     /// A pause begins.
     Pause,
@@ -38,8 +39,10 @@ pub enum Step {
     /// The machine is stopped for a moment, so that it can be copied with its group.
     Copy,
     /// The operation in progress has succeeded.
+    #[strum(serialize = "finish an operation on")]
     Finish,
     /// The operation in progress has failed or was abandoned.
+    #[strum(serialize = "cancel an operation on")]
     Cancel,
     /// The machine has exited or was killed.
     End,
@@ -47,7 +50,7 @@ pub enum Step {
 
 /// A step that is not possible in a machine's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("cannot {} a machine that is {state}", step.verb())]
+#[error("cannot {step} a machine that is {state}")]
 pub struct InvalidTransition {
     /// The machine's state.
     pub state: Lifecycle,
@@ -71,21 +74,6 @@ pub fn transition(state: Lifecycle, step: Step) -> Result<Lifecycle, InvalidTran
         (Resuming | Moving | Replacing, Step::Finish) | (Pausing | Moving | Replacing, Step::Cancel) => Ok(Running),
         (Running | Pausing | Paused | Resuming | Moving | Replacing, Step::End) => Ok(Ended),
         _ => Err(InvalidTransition { state, step }),
-    }
-}
-
-impl Step {
-    fn verb(self) -> &'static str {
-        match self {
-            Self::Pause => "pause",
-            Self::Resume => "resume",
-            Self::Move => "move",
-            Self::Replace => "replace",
-            Self::Copy => "copy",
-            Self::Finish => "finish an operation on",
-            Self::Cancel => "cancel an operation on",
-            Self::End => "end",
-        }
     }
 }
 

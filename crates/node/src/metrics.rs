@@ -256,7 +256,7 @@ fn handle() -> &'static PrometheusHandle {
 /// Initializes counters to 0. Otherwise Prometheus would first see a counter at 1, and `rate()` would miss that first event.
 fn start_at_zero() {
     paging::metrics::start_at_zero();
-    Reason::ALL.into_iter().for_each(|reason| counter!(ENDS, "reason" => reason.code()).increment(0));
+    Reason::ALL.iter().for_each(|reason| counter!(ENDS, "reason" => reason.code()).increment(0));
     // There are many failure codes, so only those for a full or broken disk are initialized.
     ["STORE", "STORE_FULL", "AUDIT_FAILED", "LOG_FAILED"]
         .into_iter()

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use api::wire::PublishedPort;
 use tokio::net::{TcpListener, TcpStream, UnixStream};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::JoinSet;
+use tokio_util::task::AbortOnDropHandle;
 use types::MachineId;
 
 use crate::engine::Engine;
@@ -31,7 +32,7 @@ pub struct Ports {
 #[derive(Debug)]
 pub struct Published {
     ports: Ports,
-    task: AbortHandle,
+    _task: AbortOnDropHandle<()>,
 }
 
 impl FromStr for Ports {
@@ -62,8 +63,8 @@ impl Published {
         };
         let failed = |error: io::Error| NodeError::Publish { given: ports.host.to_string(), why: error.to_string() };
         let (host, listener) = bind().map_err(failed)?;
-        let task = tokio::spawn(listen(listener, engine, machine, ports.guest, CONNECTIONS_MAX / port_count)).abort_handle();
-        Ok(Self { ports: Ports { host, ..ports }, task })
+        let task = tokio::spawn(listen(listener, engine, machine, ports.guest, CONNECTIONS_MAX / port_count));
+        Ok(Self { ports: Ports { host, ..ports }, _task: AbortOnDropHandle::new(task) })
     }
 
     /// Returns the ports, with the one that the host has chosen.
@@ -76,12 +77,6 @@ impl Published {
     #[must_use]
     pub fn view(&self) -> PublishedPort {
         PublishedPort { address: self.ports.host.to_string(), port: self.ports.guest }
-    }
-}
-
-impl Drop for Published {
-    fn drop(&mut self) {
-        self.task.abort();
     }
 }
 

@@ -5,9 +5,9 @@ use api::wire::{
     BuildingNow, Console, EndedBecause, EventKind, Failed, Failure, ForkAnswer, History, Image, Machine, MachineAnswer, Ready,
     Residency, State, StepTook, TaskOf, Template,
 };
+use types::time::{unix_ms, us};
 use types::{Digest, ImageId};
 
-pub use crate::clock::{unix_ms, us};
 use crate::engine;
 use crate::error::NodeError;
 use crate::guest::identity::Readiness;

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use metrics::{counter, gauge, histogram};
+use strum::{EnumIter, IntoEnumIterator, IntoStaticStr};
 
 /// Name of the histogram of page faults.
 pub const FAULT: &str = "farfork_fault_seconds";
@@ -39,7 +40,7 @@ pub fn served_bytes() -> u64 {
 /// Initializes the counters and gauges to 0.
 pub fn start_at_zero() {
     [QUARANTINES, POISONED, HEDGES].into_iter().for_each(|name| counter!(name).increment(0));
-    PageBytes::ALL.into_iter().for_each(|kind| page_bytes(kind, 0));
+    PageBytes::iter().for_each(|kind| page_bytes(kind, 0));
     read_leases_granted(0);
     read_leases_held(0, 0);
 }
@@ -99,7 +100,8 @@ pub fn opened(stages: &OpenStages) {
 }
 
 /// Category under which bytes of image memory are counted: how they were obtained, or that they were served.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, EnumIter)]
+#[strum(serialize_all = "lowercase")]
 pub enum PageBytes {
     /// Fetched on demand for a waiting child.
     Demand,
@@ -115,24 +117,9 @@ pub enum PageBytes {
     Local,
 }
 
-impl PageBytes {
-    const ALL: [Self; 6] = [Self::Demand, Self::Replay, Self::Stream, Self::Served, Self::Zero, Self::Local];
-
-    fn name(self) -> &'static str {
-        match self {
-            Self::Demand => "demand",
-            Self::Replay => "replay",
-            Self::Stream => "stream",
-            Self::Served => "served",
-            Self::Zero => "zero",
-            Self::Local => "local",
-        }
-    }
-}
-
 /// Counts bytes of image memory. Fetched bytes are counted after compression.
 pub fn page_bytes(kind: PageBytes, bytes: u64) {
-    counter!(PAGE_BYTES, "kind" => kind.name()).increment(bytes);
+    counter!(PAGE_BYTES, "kind" => <&'static str>::from(kind)).increment(bytes);
     let total = match kind {
         PageBytes::Demand | PageBytes::Replay | PageBytes::Stream => &FETCHED_BYTES,
         PageBytes::Served => &SERVED_BYTES,

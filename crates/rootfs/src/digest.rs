@@ -1,11 +1,11 @@
 //! Content digests, which identify the blobs of an image.
 
-use std::fmt::{self, Display};
 use std::io::{self, Read};
 
 use ring::digest::{Algorithm, Context, SHA256, SHA512};
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, derive_more::Display)]
+#[display("{name}:{digits}")]
 pub(crate) struct Digest {
     algorithm: &'static Algorithm,
     name: &'static str,
@@ -61,11 +61,5 @@ fn digits(algorithm: &'static Algorithm, mut bytes: impl Read) -> io::Result<Str
             0 => return Ok(hex::encode(context.finish())),
             count => context.update(&buffer[..count]),
         }
-    }
-}
-
-impl Display for Digest {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(to, "{}:{}", self.name, self.digits)
     }
 }

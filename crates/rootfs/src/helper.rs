@@ -96,13 +96,7 @@ pub fn main() -> ExitCode {
         RootfsError::Jail { .. } => (ErrorCode::Host, error.remedy()),
         _ => (ErrorCode::BuildFailed, error.remedy()),
     };
-    report(&Event::Failed(ErrorBody {
-        code: code.as_str().to_owned(),
-        message: error.to_string(),
-        remedy,
-        reason: None,
-        errno: None,
-    }));
+    report(&Event::Failed(ErrorBody::new(code.as_str(), error.to_string(), remedy)));
     ExitCode::FAILURE
 }
 

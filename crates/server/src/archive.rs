@@ -11,10 +11,12 @@ use axum::body::{Body, Bytes};
 use axum::extract::{Extension, Request, State as Shared};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use futures_util::stream;
 use http_body_util::BodyExt;
 use membership::forward::Forwarded;
 use storage::templates::Export;
 use tokio::sync::mpsc;
+use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use super::app::App;
 use super::error::ApiError;
@@ -94,7 +96,7 @@ pub(crate) async fn import_volume(
     let (_slot, volumes) = (app.stream_slot(&caller)?, &app.services().volumes);
     let (sender, receiver) = mpsc::channel(CHUNKS_BUFFERED);
     let feeding = tokio::spawn(feed(request.into_body(), sender, app.limits().read_timeout));
-    let imported = volumes.import_archive(&caller, &name, ChunkReader { receiver, piece: Bytes::new() }).await;
+    let imported = volumes.import_archive(&caller, &name, reader_of(receiver)).await;
     feeding.await.unwrap_or_default();
     imported?;
     Ok(Json(volumes.show_volume(&caller, &name).await?))
@@ -102,7 +104,7 @@ pub(crate) async fn import_volume(
 
 /// Streams an archive. `slot` is dropped at its end.
 fn respond_with(Archive { size_bytes, reader }: Archive, name: String, slot: impl Send + 'static) -> Response {
-    let (sender, receiver) = mpsc::channel(CHUNKS_BUFFERED);
+    let (sender, mut receiver) = mpsc::channel(CHUNKS_BUFFERED);
     tokio::task::spawn_blocking(move || {
         let _slot = slot;
         if let Err(error) = send_chunks(reader, &sender) {
@@ -111,10 +113,7 @@ fn respond_with(Archive { size_bytes, reader }: Archive, name: String, slot: imp
             sender.blocking_send(Err(error)).unwrap_or_default();
         }
     });
-    let pieces = futures_util::stream::unfold(receiver, |mut receiver| async move {
-        let piece = receiver.recv().await?;
-        Some((piece, receiver))
-    });
+    let pieces = stream::poll_fn(move |context| receiver.poll_recv(context));
     let headers =
         [(header::CONTENT_TYPE, "application/octet-stream".to_owned()), (header::CONTENT_LENGTH, size_bytes.to_string())];
     (headers, Body::from_stream(pieces)).into_response()
@@ -161,7 +160,7 @@ pub(crate) async fn import(
     let name = caller.name(&name)?;
     let (sender, receiver) = mpsc::channel(CHUNKS_BUFFERED);
     let feeding = tokio::spawn(feed(request.into_body(), sender, app.limits().read_timeout));
-    let archive = Box::new(ChunkReader { receiver, piece: Bytes::new() });
+    let archive = Box::new(reader_of(receiver));
     let imported = app.services().templates.import_template(&name, archive).await;
     // The whole body is read even if the archive is refused, since a client that is still sending would miss the response.
     feeding.await.unwrap_or_default();
@@ -191,22 +190,7 @@ pub(crate) async fn feed(mut body: Body, sender: mpsc::Sender<io::Result<Bytes>>
     }
 }
 
-/// Blocking reader over the chunks that [`feed`] sends.
-struct ChunkReader {
-    receiver: mpsc::Receiver<io::Result<Bytes>>,
-    piece: Bytes,
-}
-
-impl Read for ChunkReader {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.piece.is_empty() {
-            match self.receiver.blocking_recv() {
-                Some(piece) => self.piece = piece?,
-                None => return Ok(0),
-            }
-        }
-        let count = buffer.len().min(self.piece.len());
-        buffer[..count].copy_from_slice(&self.piece.split_to(count));
-        Ok(count)
-    }
+/// Returns a blocking reader of the chunks that [`feed`] sends.
+fn reader_of(mut chunks: mpsc::Receiver<io::Result<Bytes>>) -> impl Read + Send + 'static {
+    SyncIoBridge::new(StreamReader::new(stream::poll_fn(move |context| chunks.poll_recv(context))))
 }

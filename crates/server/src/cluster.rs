@@ -18,6 +18,7 @@ use utoipa::IntoParams;
 
 use super::app::App;
 use super::audit_log::AuditSubject;
+use super::description::LOG_FAILURES;
 use super::error::ApiError;
 use super::extract::{JsonBody, PathText, QueryOf};
 
@@ -148,11 +149,7 @@ enum NodeVerb {
     ),
     responses(
         (status = 200, description = "The node is changed", body = ClusterAnswer),
-        (
-            status = "5XX",
-            description = "503 NO_QUORUM if a majority of the voters is unreachable, 504 OUTCOME_UNKNOWN if the change may have been applied",
-            body = ErrorAnswer
-        )
+        (status = "5XX", description = LOG_FAILURES, body = ErrorAnswer)
     )
 )]
 pub(crate) async fn change(
@@ -181,11 +178,7 @@ pub(crate) async fn change(
     params(("id" = String, Path, description = "Name of the node, its ID, or the last 4 or more hex digits of its ID")),
     responses(
         (status = 200, description = "The node is removed", body = ClusterAnswer),
-        (
-            status = "5XX",
-            description = "503 NO_QUORUM if a majority of the voters is unreachable, 504 OUTCOME_UNKNOWN if the change may have been applied",
-            body = ErrorAnswer
-        )
+        (status = "5XX", description = LOG_FAILURES, body = ErrorAnswer)
     )
 )]
 pub(crate) async fn remove(

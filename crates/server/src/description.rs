@@ -9,6 +9,10 @@ use utoipa::openapi::{self, Content, Ref, ResponseBuilder};
 const ERROR_RESPONSES: [(&str, &str); 2] =
     [("4XX", "Request refused; see the error's code and remedy"), ("5XX", "Request failed; see the error's code and remedy")];
 
+/// Description of the failures of a request that changes the cluster's log.
+pub(crate) const LOG_FAILURES: &str =
+    "503 NO_QUORUM if a majority of the voters is unreachable, 504 OUTCOME_UNKNOWN if the change may have been applied";
+
 #[derive(OpenApi)]
 #[openapi(
     info(

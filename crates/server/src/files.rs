@@ -2,7 +2,6 @@
 
 use std::io;
 
-use agent::protocol::FromAgent;
 use api::Caller;
 use api::wire::{DirectoryAnswer, ErrorAnswer, FileEntry, FileQuery, RemovedAnswer};
 use axum::body::Body;
@@ -40,11 +39,7 @@ pub(crate) async fn read_file(
     let slot = app.stream_slot(&caller)?;
     let agent = app.services().programs.open_file(&caller, &id, file).await?;
     let content = stream::try_unfold((agent, slot), |(mut agent, slot)| async move {
-        match agent.receiver.receive().await.map_err(io::Error::other)? {
-            FromAgent::Data(piece) => Ok(Some((piece, (agent, slot)))),
-            FromAgent::Done => Ok(None),
-            _ => Err(io::Error::from(io::ErrorKind::InvalidData)),
-        }
+        agent.receiver.next_piece().await.map(|piece| Some((piece?, (agent, slot))))
     });
     // A browser must not take a guest's file for a page or a script of the dashboard's origin.
     let headers = [

@@ -32,13 +32,8 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 const BUFFER_BYTES_MAX: usize = 16 << 10;
 
 /// An error. Its status is never 404 or 409, which tell a program about the claim.
+#[derive(derive_more::From)]
 struct Failed(OperationError);
-
-impl From<OperationError> for Failed {
-    fn from(error: OperationError) -> Self {
-        Self(error)
-    }
-}
 
 impl IntoResponse for Failed {
     fn into_response(self) -> Response {

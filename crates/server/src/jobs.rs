@@ -10,6 +10,7 @@ use jobs::service::Submission;
 
 use super::app::App;
 use super::audit_log::AuditSubject;
+use super::description::LOG_FAILURES;
 use super::error::ApiError;
 use super::extract::{LargeJsonBody, PathText};
 
@@ -97,11 +98,7 @@ pub(crate) async fn show(
             description = "The job is cancelled: unfinished tasks no longer count, and nodes kill them as they learn of it",
             body = JobAnswer
         ),
-        (
-            status = "5XX",
-            description = "503 NO_QUORUM if a majority of the voters is unreachable, 504 OUTCOME_UNKNOWN if the change may have been applied",
-            body = ErrorAnswer
-        )
+        (status = "5XX", description = LOG_FAILURES, body = ErrorAnswer)
     )
 )]
 pub(crate) async fn cancel(
@@ -121,11 +118,7 @@ pub(crate) async fn cancel(
     responses(
         (status = 200, description = "The job was removed", body = RemovedAnswer),
         (status = "4XX", description = "Refused; 409 REFUSED if the job has not finished", body = ErrorAnswer),
-        (
-            status = "5XX",
-            description = "503 NO_QUORUM if a majority of the voters is unreachable, 504 OUTCOME_UNKNOWN if the change may have been applied",
-            body = ErrorAnswer
-        )
+        (status = "5XX", description = LOG_FAILURES, body = ErrorAnswer)
     )
 )]
 pub(crate) async fn remove(

@@ -26,7 +26,7 @@
 //! | `tenants`, `cluster`, `facts`, `node`, `store`, `trust`, `users`, `audit` | handlers for administration |
 //! | `between` | handlers for requests between nodes |
 //! | [`extract`], [`error`] | reading requests within limits; errors as HTTP responses |
-//! | `upgrade`, `write_deadline` | upgraded connections; the write timeout |
+//! | `upgrade` | upgraded connections |
 #![forbid(unsafe_code)]
 
 mod accept;
@@ -77,7 +77,6 @@ mod trust;
 mod upgrade;
 mod users;
 mod volumes;
-mod write_deadline;
 
 pub use api::VERSION;
 pub use api::status::status;

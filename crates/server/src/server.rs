@@ -27,6 +27,7 @@ use parking_lot::Mutex;
 use tenants::users::digest_of;
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::{Semaphore, watch};
+use tokio_io_timeout::TimeoutWriter;
 use tokio_rustls::{TlsAcceptor, rustls};
 use tower::ServiceExt;
 use types::Digest;
@@ -37,7 +38,6 @@ use super::revocable::{CredentialInUse, Revocable};
 use super::routes::router;
 use super::socket::Socket;
 use super::upgrade::{Served, Stream};
-use super::write_deadline::WriteDeadline;
 
 /// Maximum size in bytes of a request's line and headers. It can be small, because the API uses short paths and few headers.
 const HEAD_BYTES_MAX: usize = 16 << 10;
@@ -304,7 +304,9 @@ async fn connection(
             router.oneshot(request).await
         }
     });
-    let stream: Served = TokioIo::new(WriteDeadline::new(stream, limits.write_deadline));
+    let mut stream = TimeoutWriter::new(stream);
+    stream.set_timeout(Some(limits.write_deadline));
+    let stream: Served = TokioIo::new(Box::pin(stream));
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(limits.read_timeout)

@@ -1,16 +1,17 @@
 //! Relaying of connections after an HTTP upgrade.
 
+use std::pin::Pin;
+
 pub(crate) use ::node::peers::Stream;
 use hyper::body::Incoming;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper::{Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
-
-use super::write_deadline::WriteDeadline;
+use tokio_io_timeout::TimeoutWriter;
 
 /// The type of a client connection that is passed to hyper, and that hyper hands back after an upgrade.
-pub(crate) type Served = TokioIo<WriteDeadline<Box<dyn Stream>>>;
+pub(crate) type Served = TokioIo<Pin<Box<TimeoutWriter<Box<dyn Stream>>>>>;
 
 /// If an upstream response grants the client's upgrade, relays bytes between the two from then on.
 pub(crate) fn relay_upgrade(client: Option<OnUpgrade>, response: &mut Response<Incoming>) {
@@ -26,7 +27,8 @@ pub(crate) fn relay_upgrade(client: Option<OnUpgrade>, response: &mut Response<I
 pub(crate) async fn relay(client: Upgraded, mut guest: impl AsyncRead + AsyncWrite + Unpin) {
     let relayed = match client.downcast::<Served>() {
         Ok(parts) => {
-            let mut client = parts.io.into_inner().into_stream();
+            let mut client = parts.io.into_inner();
+            client.as_mut().set_timeout_pinned(None);
             match guest.write_all(&parts.read_buf).await {
                 Ok(()) => tokio::io::copy_bidirectional(&mut client, &mut guest).await.map(drop),
                 Err(error) => Err(error),

@@ -11,6 +11,7 @@ use types::{Name, Secret};
 
 use super::app::App;
 use super::audit_log::AuditSubject;
+use super::description::LOG_FAILURES;
 use super::error::ApiError;
 use super::extract::{JsonBody, PathText};
 
@@ -38,11 +39,7 @@ pub(crate) async fn list(Shared(app): Shared<App>) -> Result<Json<UsersAnswer>, 
     responses(
         (status = 200, description = "The user is added", body = UserAnswer),
         (status = "4XX", description = "Refused; 403 NOT_A_VOTER if this node is not a voter", body = ErrorAnswer),
-        (
-            status = "5XX",
-            description = "503 NO_QUORUM if a majority of the voters is unreachable, 504 OUTCOME_UNKNOWN if the change may have been applied",
-            body = ErrorAnswer
-        )
+        (status = "5XX", description = LOG_FAILURES, body = ErrorAnswer)
     )
 )]
 pub(crate) async fn add(
@@ -85,11 +82,7 @@ pub(crate) async fn add(
     params(("name" = String, Path, description = "Name of the user")),
     responses(
         (status = 200, description = "The user is removed", body = RemovedAnswer),
-        (
-            status = "5XX",
-            description = "503 NO_QUORUM if a majority of the voters is unreachable, 504 OUTCOME_UNKNOWN if the change may have been applied",
-            body = ErrorAnswer
-        )
+        (status = "5XX", description = LOG_FAILURES, body = ErrorAnswer)
     )
 )]
 pub(crate) async fn remove(

@@ -22,18 +22,13 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 const RENEWAL_AGE: Duration = Duration::from_hours(3 * 24);
 
 /// Ties the lifetime of the bases of diffs and merges to that of their machines.
+#[derive(derive_new::new)]
 pub struct Bases {
     local: Arc<LocalNode>,
     templates: Arc<Templates>,
 }
 
 impl Bases {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(local: &Arc<LocalNode>, templates: &Arc<Templates>) -> Arc<Self> {
-        Arc::new(Self { local: local.clone(), templates: templates.clone() })
-    }
-
     /// Starts the periodic sweep, which in a cluster only the leader carries out. Must be called within a Tokio runtime.
     pub fn start(self: &Arc<Self>) {
         supervise("bases of diffs", self, |this| async move {

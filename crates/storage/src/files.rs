@@ -32,18 +32,14 @@ impl Message for ConfirmRequest {
 }
 
 /// Access to the catalog's executor for operations that store images.
+#[derive(derive_new::new)]
 pub struct StoredFiles {
     local: Arc<LocalNode>,
+    #[new(default)]
     executor: OnceLock<Arc<Executor>>,
 }
 
 impl StoredFiles {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(local: &Arc<LocalNode>) -> Arc<Self> {
-        Arc::new(Self { local: local.clone(), executor: OnceLock::new() })
-    }
-
     /// Sets the executor, when the node starts as a member of a cluster.
     pub fn set_executor(&self, executor: Arc<Executor>) -> &Arc<Executor> {
         self.executor.get_or_init(|| executor)

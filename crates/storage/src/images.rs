@@ -33,6 +33,7 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(2);
 const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Operations on images.
+#[derive(derive_new::new)]
 pub struct Images {
     local: Arc<LocalNode>,
     quotas: Arc<Quotas>,
@@ -40,12 +41,6 @@ pub struct Images {
 }
 
 impl Images {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(local: &Arc<LocalNode>, quotas: &Arc<Quotas>, templates: &Arc<Templates>) -> Arc<Self> {
-        Arc::new(Self { local: local.clone(), quotas: quotas.clone(), templates: templates.clone() })
-    }
-
     /// Removes an image from a node's memory, and returns its ID on that node. `on` is the node's name, ID or short ID, and
     /// defaults to this node. Machines that were forked from the image keep running.
     ///

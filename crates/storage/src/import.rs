@@ -61,6 +61,7 @@ pub fn derived_key(bytes: &[u8]) -> Uuid {
 }
 
 /// Adds objects to the cluster. `once` is the idempotency key of an addition.
+#[derive(derive_new::new)]
 pub struct Importer {
     local: Arc<LocalNode>,
     files: Arc<StoredFiles>,
@@ -68,12 +69,6 @@ pub struct Importer {
 }
 
 impl Importer {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(local: &Arc<LocalNode>, files: &Arc<StoredFiles>, paused: &Arc<PausedImages>) -> Arc<Self> {
-        Arc::new(Self { local: local.clone(), files: files.clone(), paused: paused.clone() })
-    }
-
     /// Adds a template, unless its name is taken. With an `origin`, its extents are not fetched, and the name records where they are.
     ///
     /// # Errors

@@ -31,17 +31,12 @@ const DECIDED_RETRY_DELAY: Duration = Duration::from_secs(1);
 pub type MachineStep = (MachineId, ImageKey, PauseStep);
 
 /// Records, loads and copies the images of paused machines.
+#[derive(derive_new::new)]
 pub struct PausedImages {
     local: Arc<LocalNode>,
 }
 
 impl PausedImages {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(local: &Arc<LocalNode>) -> Arc<Self> {
-        Arc::new(Self { local: local.clone() })
-    }
-
     /// Releases this node's claim on a paused machine that it meant to resume but does not run. If that fails,
     /// [`Self::release_abandoned`] retries.
     pub async fn release(&self, id: MachineId, image: &ImageKey) {

@@ -24,35 +24,20 @@ use crate::templates::Templates;
 const PUSHES_MAX: usize = 4;
 
 /// Transfers to and from registries.
+#[derive(derive_new::new)]
 pub struct Registries {
     local: Arc<LocalNode>,
     quotas: Arc<Quotas>,
     templates: Arc<Templates>,
     importer: Arc<Importer>,
     /// Set at startup, unless the engine is a fake.
+    #[new(default)]
     pulls: OnceLock<Arc<Pulls>>,
+    #[new(value = "Arc::new(Semaphore::new(PUSHES_MAX))")]
     pushes: Arc<Semaphore>,
 }
 
 impl Registries {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(
-        local: &Arc<LocalNode>,
-        quotas: &Arc<Quotas>,
-        templates: &Arc<Templates>,
-        importer: &Arc<Importer>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            local: local.clone(),
-            quotas: quotas.clone(),
-            templates: templates.clone(),
-            importer: importer.clone(),
-            pulls: OnceLock::new(),
-            pushes: Arc::new(Semaphore::new(PUSHES_MAX)),
-        })
-    }
-
     /// Enables pushes and pulls, and resumes the incomplete pulls with the registry credentials of the node's user. If `keys` is
     /// not empty, a pull needs a signature from one of them. Call this once, before any template is forked.
     pub fn start_transfers(&self, keys: Vec<PublicKey>) {

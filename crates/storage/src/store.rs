@@ -27,37 +27,20 @@ use crate::images::Images;
 use crate::paused::record_of;
 
 /// Reports on the store and maintains it. Its locks admit one long call of each kind; the others wait outside the node's queues.
+#[derive(derive_new::new)]
 pub struct StoreAdmin {
     local: Arc<LocalNode>,
     files: Arc<StoredFiles>,
     bucket: Arc<BucketTier>,
     bases: Arc<Bases>,
     images: Arc<Images>,
+    #[new(default)]
     report: Arc<Mutex<()>>,
+    #[new(default)]
     maintenance: Arc<Mutex<()>>,
 }
 
 impl StoreAdmin {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(
-        local: &Arc<LocalNode>,
-        files: &Arc<StoredFiles>,
-        bucket: &Arc<BucketTier>,
-        bases: &Arc<Bases>,
-        images: &Arc<Images>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            local: local.clone(),
-            files: files.clone(),
-            bucket: bucket.clone(),
-            bases: bases.clone(),
-            images: images.clone(),
-            report: Arc::default(),
-            maintenance: Arc::default(),
-        })
-    }
-
     /// Reports how the caller's tenants use the store.
     ///
     /// # Errors

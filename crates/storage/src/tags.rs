@@ -96,6 +96,7 @@ pub struct TaggedBuild {
 }
 
 /// Operations on builds, snapshots and their tags.
+#[derive(derive_new::new)]
 pub struct Tags {
     local: Arc<LocalNode>,
     templates: Arc<Templates>,
@@ -103,12 +104,6 @@ pub struct Tags {
 }
 
 impl Tags {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(local: &Arc<LocalNode>, templates: &Arc<Templates>, images: &Arc<Images>) -> Arc<Self> {
-        Arc::new(Self { local: local.clone(), templates: templates.clone(), images: images.clone() })
-    }
-
     /// Returns the image that a template name or tag points at.
     ///
     /// # Errors

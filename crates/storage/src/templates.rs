@@ -75,6 +75,7 @@ const FRESH_STATE_TIMEOUT: Duration = Duration::from_millis(500);
 const FIND_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Operations on templates.
+#[derive(derive_new::new)]
 pub struct Templates {
     local: Arc<LocalNode>,
     quotas: Arc<Quotas>,
@@ -85,26 +86,6 @@ pub struct Templates {
 }
 
 impl Templates {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(
-        local: &Arc<LocalNode>,
-        quotas: &Arc<Quotas>,
-        files: &Arc<StoredFiles>,
-        bucket: &Arc<BucketTier>,
-        importer: &Arc<Importer>,
-        volumes: &Arc<Volumes>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            local: local.clone(),
-            quotas: quotas.clone(),
-            files: files.clone(),
-            bucket: bucket.clone(),
-            importer: importer.clone(),
-            volumes: volumes.clone(),
-        })
-    }
-
     /// Describes a template. If this node lacks the template and `is_local_only` is false, asks a node that has the template's
     /// file.
     ///

@@ -4,7 +4,6 @@
 //! blob, or has already removed the blob from the index, and the writer stores it again.
 
 use std::collections::HashSet;
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -20,6 +19,8 @@ use crate::tenant::{Damage, TenantStore};
 pub(crate) type MakeRoom = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// Access to one tenant's blobs. Blobs that were written or claimed through a hold stay in the store until it is dropped.
+#[derive(derive_more::Debug)]
+#[debug("Hold({})", self.tenant())]
 pub struct Hold {
     pub(crate) part: Arc<TenantStore>,
     make_room: MakeRoom,
@@ -250,11 +251,5 @@ impl Drop for Hold {
         if !is_named {
             self.part.may_have_garbage.store(true, Ordering::Relaxed);
         }
-    }
-}
-
-impl fmt::Debug for Hold {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Hold").field("tenant", self.tenant()).finish_non_exhaustive()
     }
 }

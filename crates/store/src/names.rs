@@ -1,7 +1,6 @@
 //! The names of one tenant's images. Each name is a small JSON file that points at an image's head.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
@@ -35,18 +34,13 @@ pub struct Entry {
 type Stamper = dyn Fn(&FullName) -> Option<String> + Send + Sync;
 
 /// The source of the stamps of new names, once there is one.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("Stamps")]
 pub(crate) struct Stamps(pub(crate) Arc<RwLock<Option<Box<Stamper>>>>);
 
 impl Stamps {
     fn apply(&self, entry: Entry) -> Entry {
         Entry { stamp: self.0.read().as_ref().and_then(|stamper| stamper(&entry.name)), ..entry }
-    }
-}
-
-impl fmt::Debug for Stamps {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Stamps").finish_non_exhaustive()
     }
 }
 

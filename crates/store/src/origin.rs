@@ -1,15 +1,16 @@
 //! Origins: the places that supply blobs which the local store lacks, such as other nodes, a bucket or a registry.
 
-use std::fmt;
-
 use types::{Digest, ExtentIndex, Tenant};
 
 /// The role of a blob in an image.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 #[expect(missing_docs, reason = "`region` is a position in the head's list of regions")]
 pub enum Place {
+    #[display("the manifest head")]
     Head,
+    #[display("hash page {page} of region {region}")]
     HashPage { region: u8, page: u32 },
+    #[display("extent {extent} of region {region}")]
     Extent { region: u8, extent: ExtentIndex },
 }
 
@@ -68,14 +69,4 @@ impl Wanted {
 
 fn region_number(region: usize) -> u8 {
     u8::try_from(region).expect("a head has at most 8 regions")
-}
-
-impl fmt::Display for Place {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Head => f.write_str("the manifest head"),
-            Self::HashPage { region, page } => write!(f, "hash page {page} of region {region}"),
-            Self::Extent { region, extent } => write!(f, "extent {extent} of region {region}"),
-        }
-    }
 }

@@ -1,7 +1,6 @@
 //! The store as a whole: all tenants, and the limits and origins that they share.
 
 use std::collections::{BTreeMap, HashSet};
-use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -29,6 +28,8 @@ const EVICTED_SHARE: u64 = 8;
 const SCRUBBED: &str = "SCRUBBED";
 
 /// A node's image store. All methods may block on the disk, and may be called from any thread.
+#[derive(derive_more::Debug)]
+#[debug("Store({:?})", self.path())]
 pub struct Store {
     common: Arc<Common>,
     tenants: Mutex<BTreeMap<Tenant, Arc<TenantStore>>>,
@@ -356,11 +357,5 @@ impl Store {
 
     fn parts(&self, tenant: Option<&Tenant>) -> Vec<Arc<TenantStore>> {
         self.tenants.lock().values().filter(|part| tenant.is_none_or(|tenant| part.tenant == *tenant)).cloned().collect()
-    }
-}
-
-impl fmt::Debug for Store {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Store").field("path", &self.path()).finish_non_exhaustive()
     }
 }

@@ -23,18 +23,14 @@ const SURVEYS_MAX: usize = 16;
 const QUEUED_BUILD_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Sets quotas, and admits requests, forks, builds and stored data.
+#[derive(derive_new::new)]
 pub struct Quotas {
     local: Arc<LocalNode>,
+    #[new(default)]
     accounts: OnceLock<Arc<Accounts>>,
 }
 
 impl Quotas {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(local: &Arc<LocalNode>) -> Arc<Self> {
-        Arc::new(Self { local: local.clone(), accounts: OnceLock::new() })
-    }
-
     /// Lists the quotas of the caller's tenants, and their use.
     ///
     /// # Errors

@@ -14,17 +14,12 @@ const KEY_BYTES_MAX: usize = 1024;
 const VALUE_BYTES_MAX: usize = 256 << 10;
 
 /// Reads and changes the records of the caller's tenant, which for an admin of all tenants is the default one.
+#[derive(derive_new::new)]
 pub struct RecordStore {
     local: Arc<LocalNode>,
 }
 
 impl RecordStore {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(local: &Arc<LocalNode>) -> Arc<Self> {
-        Arc::new(Self { local: local.clone() })
-    }
-
     /// Returns the records whose keys begin with a prefix.
     ///
     /// # Errors

@@ -11,10 +11,10 @@ use control::command::Refusal;
 use control::state::{Secrets, StoredSecret, TenantStep};
 use membership::{ClusterError, LocalNode, Membership, OperationError};
 use node::NodeError;
-use node::clock::unix_ms;
 use node::guest_network::{self, Gateway, GuestId, GuestStream, Interception, check_header, host_pattern, matches_host};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
+use types::time::unix_ms;
 use types::{Secret, Tenant};
 use uuid::Uuid;
 
@@ -30,18 +30,13 @@ const HEADER_BYTES_MAX: usize = 32 << 10;
 const REFERENCES: [&str; 2] = ["${secrets.", "${e2b.secrets."];
 
 /// Stores secrets, and supplies them to the proxy.
+#[derive(derive_new::new)]
 pub struct SecretStore {
     local: Arc<LocalNode>,
     quotas: Arc<Quotas>,
 }
 
 impl SecretStore {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(local: &Arc<LocalNode>, quotas: &Arc<Quotas>) -> Arc<Self> {
-        Arc::new(Self { local: local.clone(), quotas: quotas.clone() })
-    }
-
     /// Lists the caller's secrets, without their values.
     ///
     /// # Errors

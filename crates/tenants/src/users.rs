@@ -41,19 +41,15 @@ pub fn digest_of_key(key: &str) -> Option<Digest> {
 }
 
 /// Adds, removes and authenticates users.
+#[derive(derive_new::new)]
 pub struct Users {
     local: Arc<LocalNode>,
     /// Held during the linearizable read for an unknown credential, so that strangers can cause only one at a time.
+    #[new(default)]
     credential_lookup: tokio::sync::Mutex<()>,
 }
 
 impl Users {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(local: &Arc<LocalNode>) -> Arc<Self> {
-        Arc::new(Self { local: local.clone(), credential_lookup: Default::default() })
-    }
-
     /// Returns the user with this credential, or a caller without rights. An unknown credential may belong to a user who was
     /// added a moment ago, so the lookup is repeated with a quorum read. Only one such read runs at a time.
     ///

@@ -1,13 +1,28 @@
 //! Reason codes. Every stopped machine, failed task or failed operation carries one, so that programs can match on it and users
 //! can look it up. The list is append-only, and a code never changes its meaning.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
+use strum::{Display, EnumString, IntoStaticStr, VariantArray};
 
 /// Reason why a machine or task stopped, or an operation failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    Display,
+    EnumString,
+    IntoStaticStr,
+    VariantArray,
+)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+#[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
 #[non_exhaustive]
 pub enum Reason {
     /// Killed on request.
@@ -52,58 +67,12 @@ pub enum Reason {
 
 impl Reason {
     /// Every reason, in the order of the list.
-    pub const ALL: [Self; 19] = [
-        Self::Killed,
-        Self::GuestShutdown,
-        Self::GuestTripleFault,
-        Self::GuestProtocol,
-        Self::KvmInternal,
-        Self::RamUnavailable,
-        Self::PauseTimeout,
-        Self::PageSourceLost,
-        Self::ImagePoisoned,
-        Self::Oom,
-        Self::NodeLost,
-        Self::OutputLost,
-        Self::NoQuorum,
-        Self::DeadlineExceeded,
-        Self::WorkerCrashed,
-        Self::JailViolation,
-        Self::GuestPanic,
-        Self::ForkFailed,
-        Self::CpuUnsupported,
-    ];
+    pub const ALL: &[Self] = Self::VARIANTS;
 
     /// The code that logs, CLI and API show.
     #[must_use]
-    pub const fn code(self) -> &'static str {
-        match self {
-            Self::Killed => "KILLED",
-            Self::GuestShutdown => "GUEST_SHUTDOWN",
-            Self::GuestTripleFault => "GUEST_TRIPLE_FAULT",
-            Self::GuestProtocol => "GUEST_PROTOCOL",
-            Self::KvmInternal => "KVM_INTERNAL",
-            Self::RamUnavailable => "RAM_UNAVAILABLE",
-            Self::PauseTimeout => "PAUSE_TIMEOUT",
-            Self::PageSourceLost => "PAGE_SOURCE_LOST",
-            Self::ImagePoisoned => "IMAGE_POISONED",
-            Self::Oom => "OOM",
-            Self::NodeLost => "NODE_LOST",
-            Self::OutputLost => "OUTPUT_LOST",
-            Self::NoQuorum => "NO_QUORUM",
-            Self::DeadlineExceeded => "DEADLINE_EXCEEDED",
-            Self::WorkerCrashed => "WORKER_CRASHED",
-            Self::JailViolation => "JAIL_VIOLATION",
-            Self::GuestPanic => "GUEST_PANIC",
-            Self::ForkFailed => "FORK_FAILED",
-            Self::CpuUnsupported => "CPU_UNSUPPORTED",
-        }
-    }
-}
-
-impl fmt::Display for Reason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.code())
+    pub fn code(self) -> &'static str {
+        self.into()
     }
 }
 
@@ -137,7 +106,7 @@ mod tests {
 
     #[test]
     fn codes_are_distinct_and_stable_on_the_wire() {
-        for (position, reason) in Reason::ALL.into_iter().enumerate() {
+        for (position, reason) in Reason::ALL.iter().copied().enumerate() {
             // postcard writes an enum as its position: a reason that moved would change its meaning for old peers.
             assert_eq!(postcard::to_vec(&reason).unwrap(), [u8::try_from(position).unwrap()], "{reason} moved in the list");
         }

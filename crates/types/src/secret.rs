@@ -1,13 +1,13 @@
 //! Redaction of secrets: tokens, and input values quoted in parser errors.
 
-use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
 /// A credential. `Debug` redacts it; only [`Secret::expose`] and serialization reveal it.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug, derive_more::From)]
 #[serde(transparent)]
+#[debug("Secret(..)")]
 pub struct Secret(String);
 
 impl Secret {
@@ -18,23 +18,11 @@ impl Secret {
     }
 }
 
-impl From<String> for Secret {
-    fn from(text: String) -> Self {
-        Self(text)
-    }
-}
-
 impl FromStr for Secret {
     type Err = !;
 
     fn from_str(text: &str) -> Result<Self, !> {
         Ok(Self(text.to_owned()))
-    }
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret(..)")
     }
 }
 

@@ -1,8 +1,7 @@
 //! Newtypes for pages, extents, addresses and sizes. Conversions are explicit, so that a page index cannot be confused with an
 //! extent index, nor a guest address with a host address.
 
-use std::fmt;
-
+use derive_more::{Display, Into};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -37,7 +36,7 @@ impl PageIndex {
 }
 
 /// The n-th extent of a region, counted from the region's start.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Display)]
 pub struct ExtentIndex(pub u32);
 
 impl ExtentIndex {
@@ -54,14 +53,10 @@ impl ExtentIndex {
     }
 }
 
-impl fmt::Display for ExtentIndex {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
 /// A physical address as the guest sees it.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Display, derive_more::Debug)]
+#[display("{_0:#x}")]
+#[debug("GuestAddress({self})")]
 pub struct GuestAddress(pub u64);
 
 impl GuestAddress {
@@ -72,25 +67,15 @@ impl GuestAddress {
     }
 }
 
-impl fmt::Display for GuestAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:#x}", self.0)
-    }
-}
-
-impl fmt::Debug for GuestAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "GuestAddress({self})")
-    }
-}
-
 /// A virtual address in this process. It is only a number: code in `vm::sys` that dereferences it must justify that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HostAddress(pub usize);
 
 /// The size of a machine's RAM: a multiple of 2 MiB from 2 MiB to 32 GiB.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, derive_more::Debug, Display, Into)]
 #[serde(try_from = "u64", into = "u64")]
+#[debug("MemorySize({self})")]
+#[display("{} MiB", _0 >> 20)]
 pub struct MemorySize(u64);
 
 impl MemorySize {
@@ -139,24 +124,6 @@ impl TryFrom<u64> for MemorySize {
     }
 }
 
-impl From<MemorySize> for u64 {
-    fn from(size: MemorySize) -> Self {
-        size.0
-    }
-}
-
-impl fmt::Display for MemorySize {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} MiB", self.0 >> 20)
-    }
-}
-
-impl fmt::Debug for MemorySize {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "MemorySize({self})")
-    }
-}
-
 /// Error for an invalid memory size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum MemorySizeError {
@@ -181,8 +148,9 @@ pub enum MemorySizeError {
 }
 
 /// The size of a machine's disk: a multiple of 2 MiB from 2 MiB to 256 GiB.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Display, Into)]
 #[serde(try_from = "u64", into = "u64")]
+#[display("{} MiB", _0 >> 20)]
 pub struct DiskSize(u64);
 
 impl DiskSize {
@@ -221,18 +189,6 @@ impl TryFrom<u64> for DiskSize {
 
     fn try_from(bytes: u64) -> Result<Self, Self::Error> {
         Self::from_bytes(bytes)
-    }
-}
-
-impl From<DiskSize> for u64 {
-    fn from(size: DiskSize) -> Self {
-        size.0
-    }
-}
-
-impl fmt::Display for DiskSize {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} MiB", self.0 >> 20)
     }
 }
 

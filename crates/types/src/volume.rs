@@ -3,8 +3,6 @@
 //! A guest has one block device for all volumes. It is divided into slots of the largest disk size, and the agent makes a
 //! partition of each slot that is in use.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 use crate::{Digest, DiskSize, Name};
@@ -17,13 +15,16 @@ pub const SLOT_BYTES: u64 = DiskSize::MAX;
 pub const PATH_BYTES_MAX: usize = 255;
 
 /// The write mode of a mounted volume.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 pub enum Mode {
     /// They fail.
+    #[display("ro")]
     ReadOnly,
     /// They belong to the machine, like writes to its root disk.
+    #[display("cow")]
     CopyOnWrite,
     /// They change the volume.
+    #[display("rw")]
     Persistent,
 }
 
@@ -106,16 +107,6 @@ impl Layout {
             && self.overlay_bytes <= DiskSize::MAX * MOUNTS_MAX as u64
             && self.positions.is_sorted_by(|one, next| one.slot < next.slot)
             && self.mounts.iter().zip(&self.positions).all(is_valid)
-    }
-}
-
-impl fmt::Display for Mode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::ReadOnly => "ro",
-            Self::CopyOnWrite => "cow",
-            Self::Persistent => "rw",
-        })
     }
 }
 

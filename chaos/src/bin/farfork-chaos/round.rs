@@ -7,6 +7,7 @@ use anyhow::Result;
 use fastrand::Rng;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
+use types::time::milliseconds;
 
 use crate::cluster::Cluster;
 use crate::faults::{self, Class, Fault};
@@ -53,16 +54,12 @@ pub(crate) struct Report {
 }
 
 /// Reason why a round was aborted.
+#[derive(derive_more::From)]
 enum Stuck {
     /// The cluster did not recover after all faults were undone.
     Cluster(anyhow::Error),
+    #[from]
     Other(anyhow::Error),
-}
-
-impl From<anyhow::Error> for Stuck {
-    fn from(error: anyhow::Error) -> Self {
-        Self::Other(error)
-    }
 }
 
 /// Runs a round.
@@ -233,8 +230,4 @@ fn draw(rng: &mut Rng, classes: &[Class], count: usize) -> Vec<Fault> {
         }
     }
     faults
-}
-
-fn milliseconds(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use serde::Serialize;
+use types::time::us;
 
-use super::samples::{Bar, Samples, ratio, us};
+use super::samples::{Bar, Samples, ratio};
 use super::setup::Host;
 use crate::cli::output::{table, time};
 use api::wire::{ErrorBody, ForkAnswer};

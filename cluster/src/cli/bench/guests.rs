@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use agent::protocol::{Exec, Exit, FromAgent};
+use types::time::us;
 
 use super::error::BenchError;
 use super::forks::fork_request;
 use super::plan::Scale;
-use super::samples::us;
 use super::session::Session;
 use crate::cli::error::CliError;
 use crate::cli::guest::Guest;

@@ -27,6 +27,7 @@ use std::time::Instant;
 use clap::Args;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
+use types::time::{milliseconds, unix_ms};
 
 use super::error::CliError;
 use super::names::full_name;
@@ -129,8 +130,8 @@ async fn measured(arguments: &Arguments, output: Output, session: &mut Session<'
         others,
         template,
         is_quick: *quick,
-        began_unix_ms: samples::ms(began_at.duration_since(std::time::UNIX_EPOCH).unwrap_or_default()),
-        took_ms: samples::ms(began.elapsed()),
+        began_unix_ms: unix_ms(began_at),
+        took_ms: milliseconds(began.elapsed()),
         figures,
         left_out,
     })

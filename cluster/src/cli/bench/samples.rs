@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serde::Serialize;
+use types::time::us;
 
 use crate::cli::progress::percentile;
 
@@ -65,14 +66,6 @@ fn bounds(time_us: u64) -> (u64, u64) {
     let shift = time_us.checked_ilog2().unwrap_or(0).saturating_sub(2);
     let from_us = time_us >> shift << shift;
     (from_us, from_us.saturating_add(1 << shift))
-}
-
-pub(super) fn us(time: Duration) -> u64 {
-    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
-}
-
-pub(super) fn ms(time: Duration) -> u64 {
-    us(time) / 1_000
 }
 
 /// Returns how many consecutive operations of `each_us` microseconds fit into `time`.

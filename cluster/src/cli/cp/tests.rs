@@ -139,7 +139,7 @@ fn sparse_files_stay_sparse_and_are_limited() {
     let refused = take(&sparse(SPARSE_MAX + 1, &[(SPARSE_MAX + 1, &[])], 0)).unwrap_err().to_string();
     assert!(refused.contains("apparent size of 1099511627777 bytes"), "{refused}");
     let refused = take(&sparse(0, &[], 1 + (METADATA_MAX / 512) as usize)).unwrap_err().to_string();
-    assert!(refused.contains("bytes of metadata"), "{refused}");
+    assert!(refused.contains("header is too long"), "{refused}");
     // A truncated archive is rejected.
     let mut cut = sparse(end, &[(0, &block), (end, &[])], 0);
     cut.truncate(512);

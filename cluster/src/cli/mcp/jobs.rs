@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use api::wire::{Inputs, JobRequest, ResultsQuery, TaskResult, Work};
 use serde_json::{Value, json};
+use types::time::milliseconds;
 
 use super::call::{Call, TEXT_BYTES_MAX};
 use crate::cli::Context;
 use crate::cli::error::CliError;
-use crate::cli::lifetime::milliseconds;
 
 /// Shell wrapper that runs its first argument as a script, and passes the task's input to that script as `$1`.
 const WITH_INPUT: &str = r#"exec /bin/sh -c "$1" sh "${FARFORK_INPUT?is too long for the agent of this template}""#;

@@ -7,12 +7,12 @@ use agent::sandbox::{DEFAULT_USER, ProgramAction, ProgramSelector, Spawn};
 use rustix::io::Errno;
 use rustix::process::Signal;
 use serde_json::{Value, json};
+use types::time::milliseconds;
 
 use super::call::{Call, Printed, text};
 use crate::cli::Context;
 use crate::cli::error::CliError;
 use crate::cli::guest::{self, GuestError};
-use crate::cli::lifetime::milliseconds;
 use crate::cli::programs::connect;
 
 /// Timeout for a guest to confirm a kill or an interrupt.

@@ -16,6 +16,7 @@ use api::wire::{
 use futures_util::StreamExt;
 use serde_json::{Map, Value, json};
 use types::MachineId;
+use types::time::milliseconds;
 
 use super::call::{Call, TEXT_BYTES_MAX, text};
 use super::schema::Tool;
@@ -26,7 +27,7 @@ use crate::cli::builds::{self, Sizes, Verbosity};
 use crate::cli::error::CliError;
 use crate::cli::guest::GuestError;
 use crate::cli::job::{limits, per_template};
-use crate::cli::lifetime::{joins, milliseconds, mount};
+use crate::cli::lifetime::joins;
 use crate::cli::names::any_network;
 use crate::cli::programs::connect;
 
@@ -86,7 +87,7 @@ impl Tools<'_> {
                 let mut terms = Terms {
                     labels,
                     egress: Egress::of_lists(allow, deny),
-                    volumes: volumes.iter().map(|text| mount(text)).collect::<Result<_, _>>().map_err(invalid_arguments)?,
+                    volumes: volumes.iter().map(|text| text.parse().map_err(invalid_arguments)).collect::<Result<_, _>>()?,
                     rate_limits: RateLimits { cpu_millis, ..RateLimits::default() },
                     networks: joins(&joined, &aliases),
                     ..self.terms()
@@ -361,8 +362,7 @@ impl Tools<'_> {
     /// Reads a file, stopping after the chunk that exceeds `most` bytes.
     async fn read(&self, machine: &str, path: &str, most: usize) -> Result<Vec<u8>, CliError> {
         let mut guest = connect(machine, self.context).await?;
-        guest.sender.send(&file_request(DEFAULT_USER, path, FileOperation::Read)).await?;
-        guest.receiver.receive().await?;
+        guest.round_trip(&file_request(DEFAULT_USER, path, FileOperation::Read)).await?;
         let mut bytes = Vec::new();
         while bytes.len() <= most
             && let FromAgent::Data(piece) = guest.receiver.receive().await?
@@ -378,8 +378,9 @@ impl Tools<'_> {
             keeping_owner(&mut guest, file_request(user, path, FileOperation::Write { attributes: Vec::new() })).await?;
         guest.sender.send(&request).await?;
         guest.sender.send_data(bytes).await?;
-        guest.sender.send(&ToAgent::DataEnd).await?;
-        let FromAgent::File(entry) = guest.receiver.receive().await? else { return Err(GuestError::Unexpected.into()) };
+        let FromAgent::File(entry) = guest.round_trip(&ToAgent::DataEnd).await? else {
+            return Err(GuestError::Unexpected.into());
+        };
         Ok(json!({ "path": entry.path, "bytes": entry.size }))
     }
 }

@@ -9,10 +9,11 @@ use api::client::Parsed;
 use api::wire::{Egress, ForkAnswer, ForkRequest, ForkSource, KillRequest, LifetimeRequest, Terms};
 use clap::Args;
 use types::MachineId;
+use types::time::milliseconds;
 
 use crate::cli::builds::{self, SCHEME, Sizes, Verbosity};
 use crate::cli::error::CliError;
-use crate::cli::lifetime::{joins, milliseconds, secrets};
+use crate::cli::lifetime::{joins, secrets};
 use crate::cli::names::{full_name, new_machine};
 use crate::cli::output::{printable, short};
 use crate::cli::{Context, exec, guest};

@@ -17,7 +17,7 @@ use rootfs::RootfsError;
 use types::DiskSize;
 
 use super::files::{boot_files, guest_file, is_other_directory, rootfs_named};
-use super::{describe, dockerfile, stage_name};
+use super::{describe, dockerfile};
 use crate::cli::builds::{self, Verbosity};
 use crate::cli::error::CliError;
 use crate::cli::names::full_name;
@@ -345,7 +345,7 @@ async fn follow(request: &BuildRequest, context: &Context) -> Result<Parsed<Temp
                 // Ignore errors: the stage is only for display.
                 let now = context.client.template(name).await.ok();
                 if let Some(now) = now.and_then(|answer| answer.value.building) {
-                    progress.say(format!("building {name}: {}", stage_name(now.stage)));
+                    progress.say(format!("building {name}: {}", now.stage));
                 }
             }
         }

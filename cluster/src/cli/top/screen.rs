@@ -1,10 +1,10 @@
 //! The full-screen event loop. The terminal is restored however it exits.
 
 use std::io::{self, IsTerminal};
+use std::mem::DropGuard;
 use std::thread;
 use std::time::Duration;
 
-use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
@@ -32,7 +32,9 @@ pub(super) fn is_available() -> bool {
 /// Runs until the user quits. Failed requests are reported and retried.
 pub(super) async fn run(client: &Client) -> Result<(), CliError> {
     let mut terminate = signal(SignalKind::terminate()).map_err(CliError::Runtime)?;
-    let mut screen = Screen::take().map_err(CliError::Print)?;
+    // The terminal is also restored after a panic, and if it has been set up only in part.
+    let _restore = DropGuard::new((), |()| ratatui::restore());
+    let mut terminal = ratatui::try_init().map_err(CliError::Print)?;
     let mut keys = keys();
     let (sender, mut receiver) = mpsc::channel::<Result<Responses, ClientError>>(1);
     let mut timer = interval(POLL_INTERVAL);
@@ -41,7 +43,7 @@ pub(super) async fn run(client: &Client) -> Result<(), CliError> {
     let mut snapshot = Snapshot { troubles: vec!["loading".to_owned()], ..Snapshot::default() };
     let (mut before, mut is_polling) = (None, false);
     loop {
-        screen.terminal.draw(|frame| draw(frame, &snapshot, &view)).map_err(CliError::Print)?;
+        terminal.draw(|frame| draw(frame, &snapshot, &view)).map_err(CliError::Print)?;
         tokio::select! {
             _ = timer.tick(), if !is_polling => {
                 is_polling = true;
@@ -72,23 +74,6 @@ pub(super) async fn run(client: &Client) -> Result<(), CliError> {
             },
             _ = terminate.recv() => return Ok(()),
         }
-    }
-}
-
-/// Guard that restores the terminal when dropped, including after a panic.
-struct Screen {
-    terminal: DefaultTerminal,
-}
-
-impl Screen {
-    fn take() -> io::Result<Self> {
-        ratatui::try_init().map(|terminal| Self { terminal }).inspect_err(|_| ratatui::restore())
-    }
-}
-
-impl Drop for Screen {
-    fn drop(&mut self) {
-        ratatui::restore();
     }
 }
 

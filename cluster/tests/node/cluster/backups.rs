@@ -8,7 +8,8 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use ::bucket::testing::{self, BUCKET, Fault, Proxy};
+use ::bucket::testing::{self, BUCKET};
+use chaos::proxy::{Behavior, Proxy};
 use serde_json::{Value, json};
 
 use super::stage::Cluster;
@@ -182,14 +183,16 @@ fn real_template_is_forked_while_the_restore_from_a_bucket_waits() {
     let mut cluster = Cluster::unstarted("s3backup", 2);
     (0..2).for_each(|host| cluster.init(host));
     let proxies = [0, 1].map(|host| {
-        Proxy::start(cluster.run_in(host, || TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap()), &server).unwrap()
+        Proxy::new(server.address())
+            .serve(cluster.run_in(host, || TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap()))
+            .unwrap()
     });
     let url = format!("s3://{BUCKET}/backups");
     let command = |host: usize, arguments: &[&str]| {
         let mut command = cluster.program(host, crate::support::PROGRAM);
         command
             .env("FARFORK_SOCKET", &cluster.node(host).socket)
-            .envs(testing::variables(proxies[host].address()))
+            .envs(testing::variables(proxies[host].address))
             .args(arguments);
         command
     };
@@ -210,12 +213,12 @@ fn real_template_is_forked_while_the_restore_from_a_bucket_waits() {
         assert!(restore.try_wait().unwrap().is_none() || name.exists());
         std::thread::sleep(std::time::Duration::from_millis(1));
     }
-    proxies[1].set(Some(Fault::Down));
+    proxies[1].set(Behavior::Down);
     let new = cluster.node(1);
     eventually("the template is listed", || new.json(&["store", "ls"])["objects"][0]["name"] == "app");
     assert!(new.http("GET", "/v1/templates/app/content", b"").json()["pulling"]["missing_bytes"].as_u64().unwrap() > 0);
     let mut fork = new.command(&["fork", "app"]).stdout(Stdio::null()).spawn().unwrap();
-    proxies[1].set(None);
+    proxies[1].set(Behavior::Pass);
     assert!(fork.wait().unwrap().success() && restore.wait().unwrap().success());
     assert!(
         new.http("GET", "/v1/templates/app/content", b"").json()["pulling"].is_null()

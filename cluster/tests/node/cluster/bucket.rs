@@ -4,7 +4,8 @@ use std::fs;
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::fs::PermissionsExt;
 
-use ::bucket::testing::{self, BUCKET, Fault, Proxy, SECRET_KEY, Server};
+use ::bucket::testing::{self, BUCKET, SECRET_KEY, Server};
+use chaos::proxy::{Behavior, Listening, Proxy};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -22,10 +23,12 @@ pub(super) fn server() -> Option<(Server, TempDir)> {
 }
 
 /// Gives the node of a host the bucket, which it reaches through a proxy on its own loopback address.
-pub(super) fn connect(cluster: &mut Cluster, host: usize, server: &Server) -> Proxy {
-    let proxy = Proxy::start(cluster.run_in(host, || TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap()), server).unwrap();
+pub(super) fn connect(cluster: &mut Cluster, host: usize, server: &Server) -> Listening {
+    let proxy = Proxy::new(server.address())
+        .serve(cluster.run_in(host, || TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap()))
+        .unwrap();
     let variables: Vec<String> =
-        testing::variables(proxy.address()).iter().map(|(name, value)| format!("{name}={value}")).collect();
+        testing::variables(proxy.address).iter().map(|(name, value)| format!("{name}={value}")).collect();
     let script =
         format!("#!/bin/sh\nexec env {} FARFORK_STORE_BUCKET=s3://{BUCKET}/library '{PROGRAM}' \"$@\"\n", variables.join(" "));
     let path = cluster.directory(host).join("farfork");
@@ -99,7 +102,7 @@ fn real_new_cluster_finds_what_was_not_removed_or_resumed() {
     assert!(packs().iter().any(|key| key.ends_with(".index")));
 
     // Removals need the bucket. Without it they fail, and change nothing.
-    proxies[0].set(Some(Fault::Down));
+    proxies[0].set(Behavior::Down);
     let removals: [&[&str]; 3] = [&["template", "rm", "removed"], &["resume", &resumed], &["kill", &killed]];
     std::thread::scope(|scope| {
         for removal in removals {
@@ -111,16 +114,16 @@ fn real_new_cluster_finds_what_was_not_removed_or_resumed() {
         assert_eq!(status(node)["error"]["code"], "UNREACHABLE");
     });
     assert_eq!((paused(node).len(), node.machines().len()), (3, 0));
-    proxies[0].set(None);
+    proxies[0].set(Behavior::Pass);
     for removal in removals {
         node.json(removal);
     }
     assert!(!node.log().contains(SECRET_KEY));
     old.crash(0);
 
-    proxies[1].set(Some(Fault::Down));
+    proxies[1].set(Behavior::Down);
     new.init(0);
-    proxies[1].set(None);
+    proxies[1].set(Behavior::Pass);
     let node = new.node(0);
     wait_until_stored(node, 1, 1);
     assert_eq!(paused(node), [kept.as_str()]);

@@ -1,5 +1,6 @@
 //! Packs and unpacks tar archives for copying into and out of a guest.
 
+mod metered;
 mod pack;
 
 use std::fs::{self, File, Metadata, Permissions};
@@ -9,6 +10,7 @@ use std::path::{Component, Path, PathBuf};
 
 use tar::{Entry, Unpacked};
 
+pub use metered::Metered;
 pub use pack::{Found, Opened, Preserve, Walk, pack};
 
 /// Unpacks one entry into a directory. Returns `false`, and does nothing, if the entry's path has a `..` component.

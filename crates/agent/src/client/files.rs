@@ -16,20 +16,19 @@ const VARIABLES_BYTES_MAX: usize = 1 << 20;
 /// # Errors
 /// [`GuestError`] if the connection fails, or the guest sends more than 1 MiB.
 pub async fn variables<S: AsyncRead + AsyncWrite>(agent: &mut Guest<S>) -> Result<Vec<u8>, GuestError> {
-    agent.sender.send(&file_request("0", VARIABLES, FileOperation::Read)).await?;
-    match agent.receiver.receive().await {
+    match agent.round_trip(&file_request("0", VARIABLES, FileOperation::Read)).await {
         // The file exists only once a variable has been set.
         Err(GuestError::Failed(Failed { errno: ENOENT, .. })) => return Ok(Vec::new()),
         opened => opened?,
     };
     let mut bytes = Vec::new();
-    loop {
-        match agent.receiver.receive().await? {
-            FromAgent::Data(piece) if bytes.len() < VARIABLES_BYTES_MAX => bytes.extend(piece),
-            FromAgent::Done => return Ok(bytes),
-            _ => return Err(GuestError::Unexpected),
+    while let Some(piece) = agent.receiver.next_piece().await? {
+        if bytes.len() >= VARIABLES_BYTES_MAX {
+            return Err(GuestError::Unexpected);
         }
+        bytes.extend(piece);
     }
+    Ok(bytes)
 }
 
 /// Describes how a program exited. Do not change the wording: clients match on it.

@@ -65,8 +65,7 @@ async fn describe<S: AsyncRead + AsyncWrite>(
     user: Option<String>,
     path: String,
 ) -> Result<Option<Entry>, GuestError> {
-    agent.sender.send(&ToAgent::File(FileOrder { user, path, operation: FileOperation::Describe })).await?;
-    match agent.receiver.receive().await {
+    match agent.round_trip(&ToAgent::File(FileOrder { user, path, operation: FileOperation::Describe })).await {
         Ok(FromAgent::File(entry)) => Ok(Some(entry)),
         Ok(_) => Err(GuestError::Unexpected),
         Err(GuestError::Failed(_)) => Ok(None),

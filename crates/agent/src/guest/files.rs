@@ -1,6 +1,6 @@
 //! Copies files and directories into the guest and out of it, as tar archives.
 
-use std::io::{self, Read, Write};
+use std::io::{self, BufRead, Read, Write};
 use std::path::Path;
 
 use vsock::VsockStream;
@@ -85,33 +85,29 @@ pub(super) fn get(stream: &mut VsockStream, path: &str, is_sparse: bool) -> Resu
 /// Adapts a stream of [`ToAgent::Data`] messages to [`Read`].
 pub(super) struct DataReader<'a> {
     stream: &'a mut VsockStream,
-    piece: Vec<u8>,
-    at: usize,
+    piece: io::Cursor<Vec<u8>>,
     is_done: bool,
 }
 
 impl<'a> DataReader<'a> {
     pub(super) fn new(stream: &'a mut VsockStream) -> Self {
-        Self { stream, piece: Vec::new(), at: 0, is_done: false }
+        Self { stream, piece: io::Cursor::default(), is_done: false }
     }
 }
 
 impl Read for DataReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.at == self.piece.len() {
+        while self.piece.fill_buf()?.is_empty() {
             if self.is_done {
                 return Ok(0);
             }
             match receive(self.stream).map_err(io::Error::other)? {
-                ToAgent::Data(piece) => (self.piece, self.at) = (piece, 0),
+                ToAgent::Data(piece) => self.piece = io::Cursor::new(piece),
                 ToAgent::DataEnd => self.is_done = true,
                 _ => return Err(io::Error::other("unexpected message in a data stream")),
             }
         }
-        let count = buffer.len().min(self.piece.len() - self.at);
-        buffer[..count].copy_from_slice(&self.piece[self.at..self.at + count]);
-        self.at += count;
-        Ok(count)
+        self.piece.read(buffer)
     }
 }
 

@@ -1,9 +1,12 @@
 //! Builds request paths. Every path segment and query value is percent-encoded here.
 
 use std::fmt::Display;
-use std::ops::Deref;
+
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 /// Encoded path and query string of a request.
+#[derive(derive_more::Deref)]
+#[deref(forward)]
 pub(super) struct RequestPath(String);
 
 /// Returns the path with these segments under `/v1`.
@@ -28,25 +31,11 @@ impl RequestPath {
     }
 }
 
-impl Deref for RequestPath {
-    type Target = str;
-
-    fn deref(&self) -> &str {
-        &self.0
-    }
-}
-
 /// Percent-encodes `text` as one path segment or query value.
 #[must_use]
 pub fn segment(text: &str) -> String {
-    let mut encoded = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' => encoded.push(char::from(byte)),
-            other => encoded.push_str(&format!("%{other:02X}")),
-        }
-    }
-    encoded
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
+    utf8_percent_encode(text, ESCAPED).to_string()
 }
 
 #[cfg(test)]

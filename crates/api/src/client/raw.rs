@@ -1,7 +1,5 @@
 //! Requests by literal path, for tests, benchmarks and fault injection. The command line uses only [`Client`].
 
-use std::ops::Deref;
-
 use hyper::Method;
 use hyper::body::Bytes;
 use serde::Serialize;
@@ -12,7 +10,7 @@ use super::{Client, ClientError, Parsed, Target};
 /// A [`Client`] that can also send requests to any path. The caller encodes the path, with [`segment`](super::segment).
 ///
 /// A `Client` cannot be converted into this type, so code that is given a `Client` is limited to the typed routes.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, derive_more::Deref)]
 pub struct RawClient(Client);
 
 impl RawClient {
@@ -60,13 +58,5 @@ impl RawClient {
     /// Fails if the node is unreachable or rejects the request.
     pub async fn download<E: From<ClientError>>(&self, path: &str, each: impl FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
         self.0.open(path).await?.try_for_each(each).await
-    }
-}
-
-impl Deref for RawClient {
-    type Target = Client;
-
-    fn deref(&self) -> &Client {
-        &self.0
     }
 }

@@ -59,7 +59,7 @@ impl Client {
     /// # Errors
     /// Fails if the node is unreachable or denies the request.
     pub async fn list_machines(&self, query: &MachinesQuery) -> Result<Parsed<MachinesAnswer>, ClientError> {
-        let filtered = path(&["machines"]).query("state", query.state.as_str()).optional("label", query.label.as_ref());
+        let filtered = path(&["machines"]).query("state", query.state).optional("label", query.label.as_ref());
         self.get(&filtered.optional("limit", query.limit.as_ref()).optional("after", query.after.as_ref())).await
     }
 

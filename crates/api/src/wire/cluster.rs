@@ -105,11 +105,9 @@ pub struct NodeFactsAnswer {
     /// Number of images that the node has opened from other nodes, by state.
     pub host_images: HostImageCounts,
     /// Number of CPU cores that the node uses.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub cores: Option<u64>,
+    pub cores: u64,
     /// CPU time that the node's machines use now, in thousandths of a CPU.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub busy_cpu_millis: Option<u64>,
+    pub busy_cpu_millis: u64,
     /// Size of the file system of the node's store, in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_total_bytes: Option<u64>,

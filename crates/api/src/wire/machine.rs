@@ -189,8 +189,9 @@ impl MachinesQuery {
 }
 
 /// State filter: running machines, exited machines (the newest 10,000 are remembered), or all.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, ToSchema, strum::Display)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum Listed {
     /// Running machines.
     #[default]
@@ -199,18 +200,6 @@ pub enum Listed {
     Ended,
     /// Running and exited machines.
     All,
-}
-
-impl Listed {
-    /// Returns the value of the `state` query parameter.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Running => "running",
-            Self::Ended => "ended",
-            Self::All => "all",
-        }
-    }
 }
 
 /// List of machines.

@@ -338,6 +338,11 @@ pub struct ErrorBody {
 }
 
 impl ErrorBody {
+    /// Creates an error that has neither a reason nor an errno.
+    pub fn new(code: &str, message: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self { code: code.to_owned(), message: message.into(), remedy: remedy.into(), reason: None, errno: None }
+    }
+
     /// Returns whether the error has one of these codes.
     #[must_use]
     pub fn is_one_of(&self, codes: &[ErrorCode]) -> bool {

@@ -1,20 +1,23 @@
 //! The purpose of a machine.
 
-use std::fmt;
-
 /// The reason why a machine was started. Only the node's own services choose it; it is not part of any client's request.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, derive_more::Display)]
 pub enum Purpose {
     /// A user has asked for the machine.
     #[default]
+    #[display("a user")]
     User,
     /// Runs a task of a job. The cluster's scheduler accounts for its memory, not its node.
+    #[display("a job")]
     Task,
     /// Runs steps of a build.
+    #[display("a build")]
     Build,
     /// Gives the E2B gateway access to the files of a volume.
+    #[display("a request for the files of a volume")]
     VolumeHelper,
     /// Exists only so that a diff or a merge can read its files.
+    #[display("a diff or a merge")]
     Inspection,
 }
 
@@ -35,18 +38,5 @@ impl Purpose {
     #[must_use]
     pub fn is_inspection(self) -> bool {
         self == Self::Inspection
-    }
-}
-
-/// Names the owner of the machine.
-impl fmt::Display for Purpose {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(match self {
-            Self::User => "a user",
-            Self::Task => "a job",
-            Self::Build => "a build",
-            Self::VolumeHelper => "a request for the files of a volume",
-            Self::Inspection => "a diff or a merge",
-        })
     }
 }

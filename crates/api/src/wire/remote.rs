@@ -30,8 +30,9 @@ pub struct OtherNode {
 /// Health of a source node. A `good` source is used. A `suspect` source failed several times in a row, and is used only if no
 /// good one is available. A `quarantined` source sent data that failed verification, and is not used for 10 s. A `gone` source
 /// is unreachable, or no longer lets this node read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema, strum::Display)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum SourceState {
     /// The source is used.
     Good,

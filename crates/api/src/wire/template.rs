@@ -35,8 +35,9 @@ impl ModelChoice {
 /// Stage of building a template. The stages are, in order: `load` reads kernel and root file system, `boot` boots
 /// the guest, `warm` runs the warm-up commands, `gate` inspects and stops the guest, `freeze` freezes it, `record` forks a
 /// first child and records what it touches, `save` hashes the image and writes it to the store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema, strum::Display)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum Stage {
     /// The kernel and the root file system are read.
     Load,

@@ -1,6 +1,5 @@
 //! Volumes, and how machines mount them.
 
-use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
@@ -10,8 +9,9 @@ use utoipa::{IntoParams, ToSchema};
 use uuid::Uuid;
 
 /// Volume of a machine.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema, derive_more::Display)]
 #[serde(deny_unknown_fields)]
+#[display("{name}:{path}:{}", Mode::from(*mode))]
 pub struct VolumeMount {
     /// Name of the volume.
     pub name: String,
@@ -156,11 +156,5 @@ impl FromStr for VolumeMount {
             );
         }
         Ok(Self { name: name.to_owned(), path: path.to_owned(), mode })
-    }
-}
-
-impl fmt::Display for VolumeMount {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}:{}", self.name, self.path, Mode::from(self.mode))
     }
 }

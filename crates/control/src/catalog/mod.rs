@@ -72,11 +72,12 @@ pub enum Content {
 }
 
 /// The unit in which a node stores and deletes data.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 pub enum File {
     /// A name in the image store.
     Image(FullName),
     /// The outputs of a job.
+    #[display("the outputs of job {_0}")]
     Outputs(JobId),
 }
 
@@ -279,15 +280,6 @@ impl File {
         match self {
             Self::Image(name) => Kind::of(&name.name),
             Self::Outputs(_) => Kind::Outputs,
-        }
-    }
-}
-
-impl fmt::Display for File {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Image(name) => name.fmt(f),
-            Self::Outputs(job) => write!(f, "the outputs of job {job}"),
         }
     }
 }

@@ -10,8 +10,6 @@
 //! | volume | `volume.DIGEST` for a version; `volume.VOLUME.MACHINE` for what a writer has flushed last |
 //! | template | any other |
 
-use std::fmt;
-
 use types::{Digest, FullName, MachineId, Name, Tenant};
 use uuid::Uuid;
 
@@ -26,7 +24,8 @@ const VOLUME: &str = "volume.";
 const VOLUME_SUFFIX_LEN: usize = 56;
 
 /// The kind of a stored object.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Kind {
     /// An image under a name that a user chose.
     Template,
@@ -85,27 +84,6 @@ impl Kind {
     pub fn needs_record(self) -> bool {
         matches!(self, Self::Checkpoint | Self::Paused | Self::Volume | Self::Outputs)
     }
-
-    /// Returns the kind's name in the API and in logs.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Template => "template",
-            Self::Build => "build",
-            Self::Snapshot => "snapshot",
-            Self::Cache => "cache",
-            Self::Checkpoint => "checkpoint",
-            Self::Paused => "paused",
-            Self::Volume => "volume",
-            Self::Outputs => "outputs",
-        }
-    }
-}
-
-impl fmt::Display for Kind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
 }
 
 /// Returns the name of a build or a snapshot. `source` is the ID of the node or machine that the image comes from, and `id` a
@@ -118,7 +96,7 @@ pub fn generated(kind: Kind, source: &Uuid, id: Uuid) -> Name {
 /// Returns the ID of the node or machine in a name from [`generated`], or `None` if the name is not of this kind.
 #[must_use]
 pub fn source_of(kind: Kind, name: &str) -> Option<Uuid> {
-    Uuid::try_parse(name.strip_prefix(kind.as_str())?.strip_prefix('.')?.split_once('.')?.0).ok()
+    Uuid::try_parse(name.strip_prefix::<&str>(kind.into())?.strip_prefix('.')?.split_once('.')?.0).ok()
 }
 
 /// Returns the ID of a build or a snapshot: the last part of its name, padded with zeros.

@@ -29,7 +29,7 @@ pub struct Entry {
 }
 
 /// Idempotency key: a random value that a client generates for each request and reuses for retries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, derive_more::Display)]
 pub struct Key(pub Uuid);
 
 /// A state change.

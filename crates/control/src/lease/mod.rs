@@ -22,6 +22,7 @@ mod token;
 use std::ops::Range;
 use std::time::Duration;
 
+use strum::VariantArray;
 use thiserror::Error;
 use types::{Digest, Epoch, NodeId, Tenant};
 
@@ -87,7 +88,7 @@ pub struct Ask<'a> {
 }
 
 /// A condition that a read request and its lease token must meet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, VariantArray)]
 pub enum Check {
     /// The request includes a token.
     Present,
@@ -111,17 +112,7 @@ pub enum Check {
 
 impl Check {
     /// All checks, in evaluation order.
-    pub const ALL: [Self; 9] = [
-        Self::Present,
-        Self::Signed,
-        Self::Node,
-        Self::Image,
-        Self::Tenant,
-        Self::Term,
-        Self::Serial,
-        Self::Epoch,
-        Self::Range,
-    ];
+    pub const ALL: &[Self] = Self::VARIANTS;
 
     const fn bit(self) -> u16 {
         1 << self as u16

@@ -65,23 +65,31 @@ pub enum Verdict {
 }
 
 /// Preference tier of a node, best first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 pub enum Tier {
     /// The node has a complete copy of the image, in memory or on disk.
+    #[display("it has the whole image")]
     Settled,
     /// The node is fetching the image, and already has at least as many bytes as the image's working set.
+    #[display("the image is being fetched, and its working set is resident")]
     MostOfIt,
     /// The node is fetching the image.
+    #[display("the image is being fetched")]
     Open,
     /// The node does not have the image, but has another that probably shares most of its extents.
+    #[display("it has a similar image")]
     Related,
     /// The node does not have the image, but a node in its zone does.
+    #[display("the image is in its zone")]
     Near,
     /// No node in this node's zone has the image.
+    #[display("the image is in another zone")]
     Far,
     /// The node does not have the image, and must fetch all of it before a child can start.
+    #[display("it has no userfaultfd, and must fetch the whole image first")]
     FetchesFirst,
     /// The node does not have the image, and may lack the disk space for it.
+    #[display("it lacks the image, and is short of disk space")]
     ShortOfDisk,
 }
 
@@ -130,20 +138,5 @@ impl fmt::Display for Verdict {
             Self::OpenFailed(cause) => write!(f, "could not open the image, and is retried after a delay: {cause}"),
             Self::FailedLast => write!(f, "ran the last failed attempt, and is retried after a delay"),
         }
-    }
-}
-
-impl fmt::Display for Tier {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Settled => "it has the whole image",
-            Self::MostOfIt => "the image is being fetched, and its working set is resident",
-            Self::Open => "the image is being fetched",
-            Self::Related => "it has a similar image",
-            Self::FetchesFirst => "it has no userfaultfd, and must fetch the whole image first",
-            Self::ShortOfDisk => "it lacks the image, and is short of disk space",
-            Self::Near => "the image is in its zone",
-            Self::Far => "the image is in another zone",
-        })
     }
 }

@@ -1,7 +1,6 @@
 //! Images, and the nodes that hold them.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use types::{CpuProfile, Digest, Epoch, NodeId, Tenant};
@@ -16,7 +15,8 @@ const STORED: u64 = 1 << 63;
 const VCPU_BITS: u64 = 0xFF;
 
 /// Identifies a tenant's image. Identical images of two tenants are distinct and share nothing.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, derive_more::Display)]
+#[display("{tenant}/{:.12}", digest.to_string())]
 pub struct ImageKey {
     /// The tenant that owns the image.
     pub tenant: Tenant,
@@ -164,12 +164,5 @@ impl Image {
     /// Returns the nodes that have `source` as a primary or fallback source.
     pub fn readers_of(&self, source: NodeId) -> impl Iterator<Item = NodeId> + '_ {
         self.holders.iter().filter(move |(_, holder)| holder.sources.contains(&source)).map(|(node, _)| *node)
-    }
-}
-
-impl fmt::Display for ImageKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let digest = self.digest.to_string();
-        write!(f, "{}/{}", self.tenant, &digest[..12])
     }
 }

@@ -118,7 +118,8 @@ pub fn portable_label(portable: &CpuProfile) -> String {
 }
 
 /// Liveness of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum Life {
     /// Heartbeats are arriving.
     Up,

@@ -16,8 +16,8 @@ use membership::peers::Call;
 use node::events::{Page, Range, WAIT_TIMEOUT};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
-use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::task::AbortOnDropHandle;
 use types::NodeId;
 
 use super::inbox::{Batch, Inbox};
@@ -32,7 +32,7 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Feed {
     batches: watch::Receiver<Arc<Batch>>,
-    task: AbortHandle,
+    _task: AbortOnDropHandle<()>,
 }
 
 /// The task of a feed.
@@ -49,8 +49,10 @@ impl Feed {
         let mut inbox = Inbox::after(after_us);
         let (sender, batches) = watch::channel(Arc::new(inbox.take()));
         let collector = Collector { local: Arc::clone(local), inbox: Mutex::new(inbox), news: Notify::new() };
-        let task = tokio::spawn(async move { tokio::join!(collector.watch_all(), collector.publish(sender)) }).abort_handle();
-        Arc::new(Self { batches, task })
+        let task = tokio::spawn(async move {
+            tokio::join!(collector.watch_all(), collector.publish(sender));
+        });
+        Arc::new(Self { batches, _task: AbortOnDropHandle::new(task) })
     }
 
     /// Returns the batches from now on, with the events of all tenants. Only the latest is kept.
@@ -58,12 +60,6 @@ impl Feed {
         let mut batches = self.batches.clone();
         batches.mark_unchanged();
         batches
-    }
-}
-
-impl Drop for Feed {
-    fn drop(&mut self) {
-        self.task.abort();
     }
 }
 

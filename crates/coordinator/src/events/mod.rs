@@ -8,7 +8,6 @@ mod feed;
 mod inbox;
 
 use std::collections::HashMap;
-use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -29,7 +28,8 @@ const TYPES: &str = "machine.started machine.ended machine.paused machine.resume
     node.cordoned node.draining node.removed events.missed machine.unnamed machine.superseded volume.recovered";
 
 /// A position in the stream: a time in microseconds, and the end of a node's ID.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{_0:016x}{_1:08x}")]
 pub struct Position(u64, u32);
 
 /// A reader of events.
@@ -81,27 +81,17 @@ impl Position {
     }
 }
 
-impl fmt::Display for Position {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}{:08x}", self.0, self.1)
-    }
-}
-
 const INTERVAL: Duration = Duration::from_millis(100);
 
 /// Records the events of the cluster, and merges those of all nodes.
+#[derive(derive_new::new)]
 pub struct Events {
     local: Arc<LocalNode>,
+    #[new(default)]
     feed: Mutex<Weak<Feed>>,
 }
 
 impl Events {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(local: &Arc<LocalNode>) -> Arc<Self> {
-        Arc::new(Self { local: local.clone(), feed: Mutex::default() })
-    }
-
     /// Opens the caller's events. The reader gets every event that happens after this returns.
     ///
     /// # Errors
@@ -268,7 +258,7 @@ impl EventReader {
     fn notice(&self, node: NodeId, reason: &str, message: String) -> ClusterEvent {
         ClusterEvent {
             id: self.position.to_string(),
-            unix_ms: node::clock::unix_ms(identity::clock::wall()),
+            unix_ms: identity::clock::now_ms(),
             node: Some(node),
             reason: Some(reason.to_owned()),
             message: Some(message),

@@ -54,20 +54,16 @@ pub enum Change {
 }
 
 /// Operations on nodes.
+#[derive(derive_new::new)]
 pub struct Nodes {
     local: Arc<LocalNode>,
     moves: Arc<Moves>,
     jobs: Arc<Jobs>,
+    #[new(value = "Instant::now()")]
     started: Instant,
 }
 
 impl Nodes {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(local: &Arc<LocalNode>, moves: &Arc<Moves>, jobs: &Arc<Jobs>) -> Arc<Self> {
-        Arc::new(Self { local: local.clone(), moves: moves.clone(), jobs: jobs.clone(), started: Instant::now() })
-    }
-
     /// Describes the cluster and its nodes. With `is_stale`, from this node's copy of the state, which needs no quorum.
     ///
     /// # Errors
@@ -90,7 +86,7 @@ impl Nodes {
             id: *id,
             name: node.facts.name.to_string(),
             address: node.facts.address.to_string(),
-            life: life(node.life).to_owned(),
+            life: node.life.to_string(),
             role: if node.role == Role::Voter { wire::Role::Voter } else { wire::Role::Learner },
             votes: voters.contains(id),
             is_cordoned: node.is_cordoned,
@@ -406,14 +402,6 @@ fn describe_writer(state: &State, node: NodeId) -> Option<String> {
 fn room(of: Resources) -> Room {
     let Resources { memory_bytes, cpu_millis, machines } = of;
     Room { memory_bytes, cpu_millis, machines }
-}
-
-fn life(life: Life) -> &'static str {
-    match life {
-        Life::Up => "up",
-        Life::Suspect => "suspect",
-        Life::Lost => "lost",
-    }
 }
 
 #[cfg(test)]

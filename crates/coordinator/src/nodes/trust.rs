@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use api::wire::{Certificate, Role, TrustedNode};
 use membership::OperationError;
 use node::trust;
-use node::view::unix_ms;
 use types::Tenant;
+use types::time::unix_ms;
 
 use super::Nodes;
 

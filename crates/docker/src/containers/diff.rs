@@ -6,6 +6,7 @@ use std::io::{Read, Seek};
 use std::sync::Arc;
 
 use agent::build::BuildRequest;
+use agent::protocol::ToAgent;
 use serde_json::{Value, json};
 
 use super::{follower, machine};
@@ -36,9 +37,10 @@ pub(crate) async fn diff(engine: &Arc<Engine>, given: &str) -> Result<Response> 
         return Err(guest::too_old("`docker diff`"));
     }
 
+    let request = ToAgent::Build(BuildRequest::ListDisk);
     let (old, new) = tokio::join!(
         disk::of_image(engine, &image, BuildRequest::ListDisk, LIST_BYTES_MAX),
-        disk::download(&mut guest, BuildRequest::ListDisk, LIST_BYTES_MAX),
+        guest::save_response(&mut guest, &request, LIST_BYTES_MAX),
     );
     let comparing = blocking(move || {
         let old = read(old?)?;

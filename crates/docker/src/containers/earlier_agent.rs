@@ -67,8 +67,8 @@ async fn wait_for_exit(engine: &Engine, container: &Container, mut guest: Guest)
         }
     };
 
-    let is_oom = guest::exit_code(exit) == KILLED
-        && !guest::connect(&engine.client, &container.machine).await?.oom_kills().await?.is_empty();
+    let is_oom =
+        exit.code() == KILLED && !guest::connect(&engine.client, &container.machine).await?.oom_kills().await?.is_empty();
     Ok(End { run: container.run.in_guest(), exit, is_oom, finished_ns: times::now() })
 }
 
@@ -94,7 +94,7 @@ async fn probe(engine: &Engine, container: &Container, check: &HealthCheck) -> R
             FromAgent::Stdout(bytes) | FromAgent::Stderr(bytes) => {
                 output.extend(bytes.into_iter().take(CHECK_OUTPUT_BYTES_MAX - output.len()));
             }
-            FromAgent::Exited(exit) => return Ok((guest::exit_code(exit), String::from_utf8_lossy_owned(output))),
+            FromAgent::Exited(exit) => return Ok((exit.code(), String::from_utf8_lossy_owned(output))),
             FromAgent::Overdue => return Ok(check.timed_out()),
             _ => return Err(guest::unexpected()),
         }

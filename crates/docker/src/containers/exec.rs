@@ -158,7 +158,7 @@ async fn relay(mut guest: Guest, output: &Printer) -> i32 {
         match guest.receiver.receive().await {
             Ok(FromAgent::Stdout(bytes) | FromAgent::Terminal(bytes)) => output.print(false, &bytes).await,
             Ok(FromAgent::Stderr(bytes)) => output.print(true, &bytes).await,
-            Ok(FromAgent::Exited(exit)) => return guest::exit_code(exit),
+            Ok(FromAgent::Exited(exit)) => return exit.code(),
             _ => {
                 output
                     .print(

@@ -3,7 +3,7 @@
 use agent::protocol::workload::{self, CHECK_OUTPUT_BYTES_MAX};
 
 use crate::container_record::{Container, Health, Run, Status};
-use crate::guest::{KILLED, exit_code};
+use crate::guest::KILLED;
 
 /// Returns the record of a container whose agent reports `status`.
 pub(super) fn with_status(old: &Container, status: &workload::Status, now_ns: u64) -> Container {
@@ -31,8 +31,7 @@ pub(super) fn with_status(old: &Container, status: &workload::Status, now_ns: u6
         }
         Some(end) => {
             new.status = Status::Running;
-            new.run =
-                Run { pid: 0, exit_code: exit_code(end.exit), is_oom: end.is_oom, finished_ns: end.finished_ns, ..new.run };
+            new.run = Run { pid: 0, exit_code: end.exit.code(), is_oom: end.is_oom, finished_ns: end.finished_ns, ..new.run };
             if !status.is_restarting {
                 stop(&mut new, now_ns);
             }
@@ -68,7 +67,7 @@ fn stop(container: &mut Container, now_ns: u64) {
 fn next_run(old: &Container, status: &workload::Status) -> Run {
     let number = old.run.number.saturating_add(1).max(status.run);
     let previous = status.end.filter(|end| end.run >= old.run.in_guest());
-    let unseen_exit_code = previous.map_or(KILLED, |end| exit_code(end.exit));
+    let unseen_exit_code = previous.map_or(KILLED, |end| end.exit.code());
     Run {
         number,
         number_in_guest: Some(status.run).filter(|run| *run != number),

@@ -5,14 +5,12 @@ use std::fs::File;
 use agent::build::BuildRequest;
 use agent::protocol::ToAgent;
 use api::wire::{ForkRequest, ForkSource, Terms};
-use hyper::StatusCode;
-use tokio::io::AsyncWriteExt;
 
 use super::record::Image;
 use super::template::template_for;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
-use crate::guest::{self, Guest};
+use crate::guest::{self};
 
 /// Lifetime of the fork of an image, in case this process is killed.
 const FORK_LIFETIME_MS: u64 = 7_200_000;
@@ -34,30 +32,11 @@ pub(crate) async fn of_image(engine: &Engine, image: &Image, request: BuildReque
                 "reading an image with the guest files of an earlier release; update them on the nodes",
             ));
         }
-        download(&mut guest, request, bytes_max).await
+        guest::save_response(&mut guest, &ToAgent::Build(request), bytes_max).await
     };
     let file = reading.await;
 
     // The machine's lifetime ends it if this fails.
     let _ = engine.client.kill_one(&machine).await;
     file
-}
-
-/// Saves the response to a request in a temporary file.
-pub(crate) async fn download(guest: &mut Guest, request: BuildRequest, bytes_max: u64) -> Result<File> {
-    guest.sender.send(&ToAgent::Build(request)).await?;
-
-    let mut file = tokio::io::BufWriter::with_capacity(1 << 20, tokio::fs::File::from_std(tempfile::tempfile()?));
-    let mut bytes = 0;
-    while let Some(piece) = guest::next_piece(guest).await? {
-        bytes += piece.len() as u64;
-        if bytes > bytes_max {
-            let message = format!("the files, or their list, are larger than {} MiB", bytes_max >> 20);
-            return Err(Error::new(StatusCode::PAYLOAD_TOO_LARGE, message));
-        }
-        file.write_all(&piece).await?;
-    }
-
-    file.flush().await?;
-    Ok(file.into_inner().into_std().await)
 }

@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 use std::io::Read;
 
-use agent::protocol::{PIECE, Phase, VERSION, receive, send};
+use agent::protocol::{Exit, PIECE, Phase, VERSION, receive, send};
 
 use super::*;
 use crate::collect::{Collection, add_all};

@@ -17,8 +17,9 @@ use membership::{ClusterError, OperationError};
 use node::NodeError;
 use node::peers::{HOLDERS_MAX, PeerError};
 use node::service::Offer;
-use node::view::{image, us};
+use node::view::image;
 use tokio::time::Instant;
+use types::time::us;
 use types::volume::Mode;
 use types::{Digest, NodeId};
 

@@ -9,8 +9,8 @@ use api::ErrorCode;
 use api::wire::{Child, ExecAnswer, ExecRequest, ForkAnswer, ForkRequest};
 use membership::OperationError;
 use node::service::remote_fork_timeout;
-use node::view::us;
 use tokio::time::Instant;
+use types::time::us;
 use types::{MachineId, Secret};
 
 use super::Forks;

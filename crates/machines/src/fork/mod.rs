@@ -58,6 +58,8 @@ pub(crate) use route::check_open;
 pub use wait::Gone;
 
 /// Forks and branches machines.
+#[derive(derive_new::new)]
+#[allow(clippy::too_many_arguments, reason = "`new` takes each service that it uses")]
 pub struct Forks {
     local: Arc<LocalNode>,
     quotas: Arc<Quotas>,
@@ -72,35 +74,6 @@ pub struct Forks {
 }
 
 impl Forks {
-    /// Creates the service.
-    #[must_use]
-    #[expect(clippy::too_many_arguments, reason = "one for each service that this one calls")]
-    pub fn new(
-        local: &Arc<LocalNode>,
-        quotas: &Arc<Quotas>,
-        secrets: &Arc<SecretStore>,
-        templates: &Arc<Templates>,
-        images: &Arc<Images>,
-        volumes: &Arc<Volumes>,
-        locator: &Arc<Locator>,
-        checkpoints: &Arc<Checkpoints>,
-        programs: &Arc<Programs>,
-        networks: &Arc<Networks>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            local: local.clone(),
-            quotas: quotas.clone(),
-            secrets: secrets.clone(),
-            templates: templates.clone(),
-            images: images.clone(),
-            volumes: volumes.clone(),
-            locator: locator.clone(),
-            checkpoints: checkpoints.clone(),
-            programs: programs.clone(),
-            networks: networks.clone(),
-        })
-    }
-
     /// Forks children of a guest, an image or a running machine.
     ///
     /// # Errors

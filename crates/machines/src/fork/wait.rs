@@ -6,10 +6,10 @@ use api::wire::{ForkAnswer, ForkRequest, ForkSource};
 use api::{Caller, ErrorCode};
 use membership::operation_error::is_out_of_capacity;
 use membership::{ClusterError, OperationError, REQUEST_TIMEOUT, peers};
-use node::view::us;
 use tokio::time::Instant;
 use types::Backoff;
 use types::Tenant;
+use types::time::us;
 
 use super::Forks;
 

@@ -20,10 +20,10 @@ use membership::peers::{Call, Message};
 use membership::placing::name_of;
 use membership::{ClusterError, LocalNode, OperationError, node_names};
 use node::service::{Capture, ForkSpec, Offer, remote_fork_timeout};
-use node::view::us;
 use node::{MachineGuard, NodeError, Service};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
+use types::time::us;
 use types::{Guard, ImageId, MachineId, NodeId, Tenant};
 
 use super::blueprint::{Blueprint, check_networks_stay_apart};
@@ -69,18 +69,13 @@ pub(super) struct Source {
 }
 
 /// Starts copies of groups.
+#[derive(derive_new::new)]
 pub struct Copies {
     local: Arc<LocalNode>,
     forks: Arc<Forks>,
 }
 
 impl Copies {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(local: &Arc<LocalNode>, forks: &Arc<Forks>) -> Arc<Self> {
-        Arc::new(Self { local: local.clone(), forks: forks.clone() })
-    }
-
     /// Freezes the group of a network whose members run on this node, lets it continue, and starts copies from that instant.
     ///
     /// # Errors

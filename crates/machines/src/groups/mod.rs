@@ -31,6 +31,7 @@ pub use snapshots::{GroupSnapshots, templates_of_snapshot};
 const KILL_ROUNDS: u32 = 3;
 
 /// Pauses, resumes, moves and kills groups.
+#[derive(derive_new::new)]
 pub struct Groups {
     networks: Arc<Networks>,
     pauses: Arc<Pauses>,
@@ -39,12 +40,6 @@ pub struct Groups {
 }
 
 impl Groups {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(networks: &Arc<Networks>, pauses: &Arc<Pauses>, moves: &Arc<Moves>, machines: &Arc<Machines>) -> Arc<Self> {
-        Arc::new(Self { networks: networks.clone(), pauses: pauses.clone(), moves: moves.clone(), machines: machines.clone() })
-    }
-
     /// Pauses the group of a network whose members run on this node.
     ///
     /// # Errors

@@ -19,14 +19,14 @@ use membership::background::run_to_completion;
 use membership::labels::NETWORK;
 use membership::{LocalNode, Membership, OperationError};
 use node::NodeError;
-use node::clock::unix_ms;
 use node::service::Capture;
-use node::view::us;
 use serde::{Deserialize, Serialize};
 use storage::paused::CANDIDATES_MAX;
 use storage::templates::Templates;
 use tenants::quotas::Quotas;
 use tokio::time::Instant;
+use types::time::unix_ms;
+use types::time::us;
 use types::{FullName, Name, NodeId, Secret};
 
 use super::blueprint::Blueprint;
@@ -95,6 +95,7 @@ pub fn templates_of_snapshot(tenant: &types::Tenant, key: &str, value: &str) -> 
 }
 
 /// Creates, lists, forks and removes the snapshots of groups.
+#[derive(derive_new::new)]
 pub struct GroupSnapshots {
     local: Arc<LocalNode>,
     quotas: Arc<Quotas>,
@@ -104,24 +105,6 @@ pub struct GroupSnapshots {
 }
 
 impl GroupSnapshots {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(
-        local: &Arc<LocalNode>,
-        quotas: &Arc<Quotas>,
-        templates: &Arc<Templates>,
-        forks: &Arc<Forks>,
-        copies: &Arc<Copies>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            local: local.clone(),
-            quotas: quotas.clone(),
-            templates: templates.clone(),
-            forks: forks.clone(),
-            copies: copies.clone(),
-        })
-    }
-
     /// Saves the group of a network whose members run on this node, at one instant. The snapshot belongs to the network's tenant.
     ///
     /// # Errors

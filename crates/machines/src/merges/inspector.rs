@@ -55,6 +55,7 @@ impl Side {
 }
 
 /// Starts the temporary machines of diffs and merges.
+#[derive(derive_new::new)]
 pub struct Inspector {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) locator: Arc<Locator>,
@@ -65,26 +66,6 @@ pub struct Inspector {
 }
 
 impl Inspector {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(
-        local: &Arc<LocalNode>,
-        locator: &Arc<Locator>,
-        histories: &Arc<Histories>,
-        checkpoints: &Arc<Checkpoints>,
-        forks: &Arc<Forks>,
-        machines: &Arc<Machines>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            local: local.clone(),
-            locator: locator.clone(),
-            histories: histories.clone(),
-            checkpoints: checkpoints.clone(),
-            forks: forks.clone(),
-            machines: machines.clone(),
-        })
-    }
-
     /// Resolves the name of a template, or else the name or ID of a machine, or the ID of a checkpoint.
     pub(crate) async fn find_side(&self, caller: &Caller, given: &str) -> Result<Side, OperationError> {
         let is_id = ShortId::parse(given).is_ok();

@@ -94,6 +94,7 @@ fn timed_out() -> OperationError {
 }
 
 /// Compares and merges the files of machines.
+#[derive(derive_new::new)]
 pub struct Merges {
     local: Arc<LocalNode>,
     quotas: Arc<Quotas>,
@@ -105,28 +106,6 @@ pub struct Merges {
 }
 
 impl Merges {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(
-        local: &Arc<LocalNode>,
-        quotas: &Arc<Quotas>,
-        templates: &Arc<Templates>,
-        images: &Arc<Images>,
-        histories: &Arc<Histories>,
-        checkpoints: &Arc<Checkpoints>,
-        inspector: &Arc<Inspector>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            local: local.clone(),
-            quotas: quotas.clone(),
-            templates: templates.clone(),
-            images: images.clone(),
-            histories: histories.clone(),
-            checkpoints: checkpoints.clone(),
-            inspector: inspector.clone(),
-        })
-    }
-
     /// Compares the files of two sides.
     ///
     /// # Errors

@@ -10,7 +10,7 @@ use agent::sandbox::{FileOperation, FileOrder};
 use types::volume::{MOUNTS_MAX, Mount};
 
 use crate::error::HistoryError;
-use crate::guest::{Agent, round_trip};
+use crate::guest::Agent;
 
 /// Maximum size of a guest's table of mounts.
 const TABLE_BYTES_MAX: usize = 4 << 20;
@@ -47,7 +47,7 @@ impl Survey {
         }
         let mut survey = Self { knows_volumes: has.compare_volumes, volumes: Vec::new(), mounts: BTreeMap::new() };
         if survey.knows_volumes {
-            let FromAgent::Data(list) = round_trip(agent, &ToAgent::Compare(CompareRequest::Volumes)).await? else {
+            let FromAgent::Data(list) = agent.round_trip(&ToAgent::Compare(CompareRequest::Volumes)).await? else {
                 return Err(GuestError::Unexpected);
             };
             survey.volumes = postcard::from_bytes(&list).map_err(|_| GuestError::Unexpected)?;
@@ -112,7 +112,7 @@ impl Survey {
 
     /// Describes an absolute path, without following a link in its last component.
     pub(crate) async fn look_up(&self, agent: &mut Agent, path: &str) -> Result<Lookup, GuestError> {
-        match round_trip(agent, &self.file_request(path, FileOperation::Stat { depth: 0 })).await {
+        match agent.round_trip(&self.file_request(path, FileOperation::Stat { depth: 0 })).await {
             Ok(FromAgent::Stat(found)) => {
                 agent.receiver.receive().await?;
                 Ok(found.target.map_or(Lookup::Found, Lookup::Symlink))

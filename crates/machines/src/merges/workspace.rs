@@ -18,7 +18,7 @@ use super::inspector::{Files, Inspector, Place, Side};
 use super::report::Report;
 use super::survey::{Lookup, Survey};
 use crate::error::HistoryError;
-use crate::guest::{Agent, round_trip};
+use crate::guest::Agent;
 
 /// A machine whose files are read.
 pub(crate) struct Reader {
@@ -143,7 +143,7 @@ impl Workspace {
     ) -> Result<Agent, OperationError> {
         let mut agent = self.connect_with_volumes(reader).await?;
         let request = ToAgent::Compare(CompareRequest::Serve { stops_processes, is_writable });
-        round_trip(&mut agent, &request).await.map_err(HistoryError::from)?;
+        agent.round_trip(&request).await.map_err(HistoryError::from)?;
         Ok(agent)
     }
 
@@ -198,7 +198,7 @@ impl Workspace {
         let report = self.run(base, sides, CompareRequest::Merge { scope: scope.clone(), winner, is_dry_run: false }).await?;
         if let Some(mut agent) = sides.pop() {
             // The agent removes its staged files before it closes the connection, so the next merge cannot collide with that.
-            round_trip(&mut agent, &ToAgent::DataEnd).await.ok();
+            agent.round_trip(&ToAgent::DataEnd).await.ok();
         }
         Ok(report)
     }

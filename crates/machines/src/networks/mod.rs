@@ -30,12 +30,12 @@ use control::state::{Life, RecordChange};
 use membership::placing::name_of;
 use membership::{ClusterError, LocalNode, OperationError};
 use node::NodeError;
-use node::clock::unix_ms;
 use node::guest_network::random_private_address;
 use node::service::ForkSpec;
 use node::settings::Record;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
+use types::time::unix_ms;
 use types::{Digest, MachineId, Name, NodeId, Secret, Tenant};
 
 pub(crate) use survey::Reservation;

@@ -8,7 +8,6 @@
 //! two never wait for each other.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::slice::from_ref;
 
 use api::wire::GroupMember;
@@ -26,21 +25,14 @@ use super::{HOLD_POLL_INTERVAL, HOLD_TIMEOUT, Networks, contended, find, parse_a
 const GROUP_MAX: usize = 256;
 
 /// The machines of this node that an operation treats as one.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, derive_more::Display)]
 pub(crate) enum Unit {
     /// A machine, without any others that it is connected to.
+    #[display("machine {_0}")]
     Machine(MachineId),
     /// The group of a network.
+    #[display("the group of network {_0}")]
     Group(NetworkName),
-}
-
-impl fmt::Display for Unit {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Machine(id) => write!(f, "machine {id}"),
-            Self::Group(network) => write!(f, "the group of network {network}"),
-        }
-    }
 }
 
 /// Keeps other operations from changing a unit's machines, and other machines from joining them.

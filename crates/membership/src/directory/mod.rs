@@ -19,8 +19,8 @@ use std::time::Duration;
 use api::wire::Machine;
 use control::state::Life;
 use futures_util::future::join_all;
-use node::clock::unix_ms;
 use serde::{Deserialize, Serialize};
+use types::time::unix_ms;
 use types::{MachineId, NodeId, Tenant};
 
 use crate::peers::{Call, Message};

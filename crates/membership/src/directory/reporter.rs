@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use node::clock::unix_ms;
+use types::time::unix_ms;
 use types::{MachineId, NodeId};
 
 use super::{DirectoryRequest, Entry, Report};

@@ -5,8 +5,8 @@ use std::io;
 use std::path::Path;
 
 use api::wire::{EndedBecause, Machine};
-use node::clock::unix_ms;
 use node::{NodeError, Notes, Store};
+use types::time::unix_ms;
 use types::{MachineId, Reason};
 
 use super::{DirectoryRequest, Entry, reporter};

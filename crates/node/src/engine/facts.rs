@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use api::wire::{Source, Stages};
+use types::time::us;
 use types::{CpuProfile, Digest, ImageId, MachineId, Tenant};
 use vm::pool::ForkTimes;
 use vm::{Class, Ended};
-
-use crate::clock::us;
 
 /// Options of a fork.
 #[derive(Clone, Copy, Debug, Default)]

@@ -40,17 +40,13 @@ pub struct SavedImages {
 }
 
 /// An exported image, as a stream.
+#[derive(derive_more::Debug)]
+#[debug("Archive({size_bytes} bytes)")]
 pub struct Archive {
     /// Length of the stream in bytes.
     pub size_bytes: u64,
     /// The stream. Reads block, and fail if part of the image is lost.
     pub reader: Box<dyn Read + Send>,
-}
-
-impl std::fmt::Debug for Archive {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Archive").field("size_bytes", &self.size_bytes).finish_non_exhaustive()
-    }
 }
 
 impl SavedImages {

@@ -104,7 +104,7 @@ fn run(stream: &mut UnixStream, words: &[&str], crash: &Crash) -> Result<(), Fra
             0
         }
         "crash" => {
-            let reason = Reason::ALL.into_iter().find(|reason| Some(&reason.code()) == words.get(1));
+            let reason = words.get(1).and_then(|code| code.parse::<Reason>().ok());
             crash(reason.unwrap_or(Reason::GuestPanic));
             return Err(FrameError::Gone);
         }

@@ -248,27 +248,7 @@ impl Write for Timed<'_> {
 
 /// Returns the error for an unexpected message. Omits the content, which may be long.
 pub fn unexpected(message: &FromAgent) -> AgentError {
-    let what = match message {
-        FromAgent::Hello { .. } => "hello",
-        FromAgent::Ready(_) => "ready",
-        FromAgent::Gated { .. } => "gated",
-        FromAgent::Done => "done",
-        FromAgent::Failed(_) => "failed",
-        FromAgent::Stdout(_) | FromAgent::Stderr(_) | FromAgent::Terminal(_) => "output",
-        FromAgent::Exited(_) => "exit status",
-        FromAgent::Data(_) => "data",
-        FromAgent::Reply { .. } => "main process reply",
-        FromAgent::Started { .. } => "program started",
-        FromAgent::Runs(_) => "program listing",
-        FromAgent::Overdue => "program timed out",
-        FromAgent::File(_) | FromAgent::Stat(_) => "file entry",
-        FromAgent::Changed(_) => "file change",
-        FromAgent::Relay { .. } | FromAgent::Change(_) | FromAgent::Conflict { .. } => "part of a diff",
-        FromAgent::OomKills(_) => "list of OOM kills",
-        FromAgent::Warning(_) => "warning",
-        FromAgent::NeedsRoots => "request for certificates",
-        FromAgent::Workload(_) => "report on a container",
-    };
+    let what: &str = message.into();
     AgentError::Unexpected { what: what.to_owned() }
 }
 

@@ -26,6 +26,7 @@ use std::time::{Duration, Instant};
 
 use network::{GuestNetwork, Link, Plug};
 use parking_lot::{Mutex, MutexGuard};
+use types::time::us;
 use types::{CpuProfile, ImageId, MachineId, NodeId, PageIndex, Tenant};
 use vm::class::Devices;
 use vm::image::Image;
@@ -45,7 +46,6 @@ use super::offer::ImageServer;
 use super::pager::{Pager, PeerOrigin};
 use super::quic::Credentials;
 use super::storage::{IdleTimeouts, StorageSettings};
-use crate::clock::us;
 use crate::engine::RESERVE_BYTES;
 use crate::engine::named::{SavedImages, reserve_bytes};
 pub use denial::Denial;

@@ -6,10 +6,10 @@ use std::time::{Instant, SystemTime};
 
 use api::wire::{Egress, History, Inheritance, Lifecycle, Purpose, Terms};
 use parking_lot::RwLock;
+use types::time::unix_ms;
 use types::{Digest, FullName, ImageId, MachineId, Name, Secret, Tenant};
 use uuid::Uuid;
 
-use crate::clock::unix_ms;
 use crate::engine::{Ended, Forked, Guest, ImageFacts};
 use crate::guest::identity::Readiness;
 use crate::published::Published;

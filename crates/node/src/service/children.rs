@@ -8,12 +8,12 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use api::wire::Child;
 use parking_lot::Mutex;
 use types::MachineId;
+use types::time::us;
 use vm::class::Devices;
 
 use super::fork::{ForkFrom, ForkSpec};
 use super::machines::Machines;
 use super::{Outcome, batch_outcome, in_parallel};
-use crate::clock::us;
 use crate::engine::{Ended, EngineError, ErrorKind, ForkOptions, ForkTimes, Forked, SpareRequest};
 use crate::error::NodeError;
 use crate::guest::blocking::BlockingClient;

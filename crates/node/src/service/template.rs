@@ -8,9 +8,9 @@ use std::time::Instant;
 
 use api::wire::StageTook;
 use types::FullName;
+use types::time::us;
 
 use super::images::{Building, ImageView, Images, log_progress};
-use crate::clock::us;
 use crate::engine::named::Archive;
 use crate::engine::{EngineError, ErrorKind};
 use crate::error::NodeError;

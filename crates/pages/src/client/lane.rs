@@ -34,6 +34,7 @@ const CERTIFICATE_EXPIRED: u64 = CRYPTO_ERRORS.start + 45;
 const NO_APPLICATION_PROTOCOL: u64 = CRYPTO_ERRORS.start + 120;
 
 /// A connection to a node that reconnects after a loss.
+#[derive(derive_new::new)]
 pub(crate) struct Lane {
     shared: Arc<Shared>,
     /// Index into the client's sockets.
@@ -44,14 +45,20 @@ pub(crate) struct Lane {
     /// Whether requests on this connection are safe to retry.
     may_repeat: bool,
     /// The current connection and its peer. Callers can read this field without starting or waiting for a connection attempt.
+    #[new(default)]
     established: parking_lot::Mutex<Option<(quinn::Connection, Peer)>>,
     /// Whether the connection has been asked for since the last check for idleness.
+    #[new(default)]
     is_used: AtomicBool,
     /// Each open stream of a service has a clone.
+    #[new(default)]
     pub(crate) streams: Arc<()>,
     /// Held while connecting, so that concurrent callers share one attempt and its result.
+    #[new(default)]
     connecting: tokio::sync::Mutex<Failures>,
+    #[new(default)]
     attempts: AtomicU64,
+    #[new(default)]
     silence: parking_lot::Mutex<Silence>,
 }
 
@@ -65,30 +72,6 @@ struct Failures {
 }
 
 impl Lane {
-    pub(crate) fn new(
-        shared: Arc<Shared>,
-        socket: usize,
-        address: SocketAddr,
-        expected: Option<NodeId>,
-        config: quinn::ClientConfig,
-        may_repeat: bool,
-    ) -> Self {
-        Self {
-            shared,
-            socket,
-            address,
-            expected,
-            config,
-            may_repeat,
-            established: parking_lot::Mutex::default(),
-            is_used: AtomicBool::new(false),
-            streams: Arc::default(),
-            connecting: tokio::sync::Mutex::default(),
-            attempts: AtomicU64::new(0),
-            silence: parking_lot::Mutex::default(),
-        }
-    }
-
     /// Returns the peer, if connected.
     pub(crate) fn peer(&self) -> Option<Peer> {
         self.established().map(|(_, peer)| peer)

@@ -13,7 +13,6 @@ mod lane;
 mod silence;
 mod stream;
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,7 +43,8 @@ const MAIN_SOCKET: usize = 0;
 const ETHERNET_MTU: u64 = 1500;
 
 /// A QUIC client that can connect to any number of nodes. Clones share its sockets.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Client")]
 pub struct Client {
     shared: Arc<Shared>,
 }
@@ -132,12 +132,6 @@ impl Client {
     }
 }
 
-impl fmt::Debug for Client {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Client").finish_non_exhaustive()
-    }
-}
-
 /// The connection to one service of a node. Clones share it.
 #[derive(Clone)]
 pub struct ServiceLink {
@@ -197,7 +191,8 @@ pub enum NoResponse {
 }
 
 /// The connections to one node. Clones share them.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Link({})", inner.address)]
 pub struct Link {
     inner: Arc<Lanes>,
     /// Index of the bulk connection that this clone uses.
@@ -420,12 +415,6 @@ impl Link {
             }
         })
         .await
-    }
-}
-
-impl fmt::Debug for Link {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Link").field("address", &self.inner.address).finish_non_exhaustive()
     }
 }
 

@@ -6,15 +6,18 @@ use std::time::Duration;
 pub use crate::wire::{ExtentId, Urgency};
 
 /// ID of a holder to fetch from. The caller assigns the IDs and never reuses one for another holder.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
+#[display("s{_0}")]
 pub struct SourceId(pub u32);
 
 /// ID of a request to a source, assigned in the order of sending.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
+#[display("r{_0}")]
 pub struct RequestId(pub u64);
 
 /// ID of a child, or of a child's thread, that waits for an extent. The caller assigns the IDs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
+#[display("w{_0}")]
 pub struct Waiter(pub u64);
 
 /// The outcome for an extent that was requested.
@@ -150,24 +153,6 @@ pub struct SourceStats {
     pub outstanding_bytes: u64,
     /// Whether the source has failed so often recently that it is tried last.
     pub is_suspect: bool,
-}
-
-impl fmt::Display for SourceId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "s{}", self.0)
-    }
-}
-
-impl fmt::Display for RequestId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "r{}", self.0)
-    }
-}
-
-impl fmt::Display for Waiter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "w{}", self.0)
-    }
 }
 
 impl fmt::Display for Command {

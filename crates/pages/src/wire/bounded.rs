@@ -3,7 +3,6 @@
 
 use std::fmt;
 use std::marker::PhantomData;
-use std::ops::Deref;
 
 use bytes::Bytes;
 use serde::de::{Error as _, SeqAccess, Visitor};
@@ -11,11 +10,16 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use thiserror::Error;
 
 /// A byte string of at most `MAX` bytes.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default, derive_more::Debug, derive_more::Deref)]
+// Prints only the length: some blobs are secret, and most are long.
+#[debug("Blob({} bytes)", _0.len())]
+#[deref(forward)]
 pub struct Blob<const MAX: usize>(Bytes);
 
 /// A list of at most `MAX` elements.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Deref, Serialize)]
+#[deref(forward)]
+#[serde(transparent)]
 pub struct List<T, const MAX: usize>(Vec<T>);
 
 /// Error for a byte string or list that exceeds its maximum length.
@@ -46,21 +50,6 @@ impl<const MAX: usize> Blob<MAX> {
     #[must_use]
     pub fn into_bytes(self) -> Bytes {
         self.0
-    }
-}
-
-impl<const MAX: usize> Deref for Blob<MAX> {
-    type Target = [u8];
-
-    fn deref(&self) -> &[u8] {
-        &self.0
-    }
-}
-
-/// Prints only the length: some blobs are secret, and most are long.
-impl<const MAX: usize> fmt::Debug for Blob<MAX> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Blob({} bytes)", self.0.len())
     }
 }
 
@@ -110,23 +99,9 @@ impl<T, const MAX: usize> List<T, MAX> {
     }
 }
 
-impl<T, const MAX: usize> Deref for List<T, MAX> {
-    type Target = [T];
-
-    fn deref(&self) -> &[T] {
-        &self.0
-    }
-}
-
 impl<T, const MAX: usize> Default for List<T, MAX> {
     fn default() -> Self {
         Self(Vec::new())
-    }
-}
-
-impl<T: Serialize, const MAX: usize> Serialize for List<T, MAX> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.0.serialize(serializer)
     }
 }
 

@@ -66,7 +66,8 @@ pub type HashPageBytes = Blob<HASH_PAGE_SIZE_MAX>;
 pub type Hints = List<WorkingSetRun, HINTS_MAX>;
 
 /// One extent of an image.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, derive_more::Display)]
+#[display("{region}:{extent}")]
 pub struct ExtentId {
     /// Index of the region in the image's head.
     pub region: u8,
@@ -75,7 +76,8 @@ pub struct ExtentId {
 }
 
 /// Urgency of a request, most urgent first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum Urgency {
     /// A child is blocked on a page fault until the first extent of the request arrives.
     Demand,
@@ -83,22 +85,6 @@ pub enum Urgency {
     Replay,
     /// The extents are fetched in the background to complete the image.
     Stream,
-}
-
-impl std::fmt::Display for ExtentId {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}:{}", self.region, self.extent)
-    }
-}
-
-impl std::fmt::Display for Urgency {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::Demand => "demand",
-            Self::Replay => "replay",
-            Self::Stream => "stream",
-        })
-    }
 }
 
 /// Request of a reader to a holder.
@@ -332,66 +318,35 @@ impl Refusal {
 }
 
 /// Reason why a holder refused a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Error, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::Display)]
+#[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
 pub enum RefusalCode {
     /// No lease came with the request.
-    #[error("NO_LEASE")]
     NoLease,
     /// The lease was not signed by this holder since it started.
-    #[error("FORGED")]
     Forged,
     /// The lease has expired.
-    #[error("EXPIRED")]
     Expired,
     /// The lease belongs to another node.
-    #[error("OTHER_NODE")]
     OtherNode,
     /// The lease, or the peer's permission, is for another tenant.
-    #[error("OTHER_TENANT")]
     OtherTenant,
     /// The lease is for another image.
-    #[error("OTHER_IMAGE")]
     OtherImage,
     /// The token is outdated: its lease has since been renewed or released.
-    #[error("REPLAYED")]
     Replayed,
     /// The lease was revoked.
-    #[error("REVOKED")]
     Revoked,
     /// The request is for data beyond the end of the image.
-    #[error("OUT_OF_RANGE")]
     OutOfRange,
     /// This holder does not have the image.
-    #[error("UNKNOWN_IMAGE")]
     UnknownImage,
     /// A limit was reached; the request may be retried.
-    #[error("BUSY")]
     Busy,
     /// The request cannot be parsed, or exceeds a limit.
-    #[error("MALFORMED")]
     Malformed,
     /// The holder failed to serve the request.
-    #[error("FAILED")]
     Failed,
-}
-
-impl RefusalCode {
-    /// All refusal codes.
-    pub const ALL: [Self; 13] = [
-        Self::NoLease,
-        Self::Forged,
-        Self::Expired,
-        Self::OtherNode,
-        Self::OtherTenant,
-        Self::OtherImage,
-        Self::Replayed,
-        Self::Revoked,
-        Self::OutOfRange,
-        Self::UnknownImage,
-        Self::Busy,
-        Self::Malformed,
-        Self::Failed,
-    ];
 }
 
 /// Header of an extent's frame.

@@ -154,7 +154,7 @@ fn has_canary(bytes: &[u8]) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_lease_abuse_is_refused_by_its_own_check() {
     let mut cases = 0;
-    for check in Check::ALL {
+    for &check in Check::ALL {
         let guarded = Scene::new(LeaseGate::new());
         let open = Scene::new(LeaseGate::without(check));
         for kind in KINDS.into_iter().filter(|kind| is_possible(check, *kind)) {

@@ -39,6 +39,7 @@ mod waiters;
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
+use std::mem::DropGuard;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::panic::AssertUnwindSafe;
@@ -395,15 +396,6 @@ impl Drop for PagerThread {
     }
 }
 
-/// A runtime that does not wait for its blocking threads when it is dropped. They may be waiting for the pager itself.
-struct Detaching(Option<tokio::runtime::Runtime>);
-
-impl Drop for Detaching {
-    fn drop(&mut self) {
-        self.0.take().into_iter().for_each(tokio::runtime::Runtime::shutdown_background);
-    }
-}
-
 /// Runs the pager until it receives [`Message::Stop`].
 #[expect(clippy::too_many_arguments, reason = "the thread's whole state, passed once")]
 fn run(
@@ -425,8 +417,9 @@ fn run(
             return started.send(Err(error)).unwrap_or_default();
         }
     };
-    let runtime = Detaching(Some(runtime));
-    LocalSet::new().block_on(runtime.0.as_ref().expect("set above"), async {
+    // Do not wait for the runtime's blocking threads at the end. They may be waiting for the pager itself.
+    let runtime = DropGuard::new(runtime, tokio::runtime::Runtime::shutdown_background);
+    LocalSet::new().block_on(&runtime, async {
         let tuning = Tuning {
             has_one_connection: settings.has_one_connection,
             accepts_jumbo_packets: true,

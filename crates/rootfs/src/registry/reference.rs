@@ -1,6 +1,5 @@
 //! References to registry images, in the syntax of container tools.
 
-use std::fmt::{self, Display};
 use std::path::Path;
 
 use thiserror::Error;
@@ -19,7 +18,8 @@ const REPOSITORY_MAX: usize = 255;
 const TAG_MAX: usize = 128;
 
 /// An image in a registry: `docker://[HOST[:PORT]/]NAME[:TAG][@DIGEST]`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{SCHEME}{}", self.full_name())]
 pub struct Reference {
     /// Host, and port if there is one; Docker Hub is `docker.io`.
     registry: String,
@@ -210,12 +210,6 @@ impl Reference {
     /// Returns the command that logs in to this registry.
     pub(super) fn login(&self) -> String {
         if self.is_docker_hub() { "docker login".to_owned() } else { format!("docker login {}", self.registry) }
-    }
-}
-
-impl Display for Reference {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(to, "{SCHEME}{}", self.full_name())
     }
 }
 

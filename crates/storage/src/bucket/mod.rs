@@ -42,31 +42,23 @@ use contents::Contents;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The node's bucket, if it has one.
+#[derive(derive_new::new)]
 pub struct BucketTier {
     local: Arc<LocalNode>,
     importer: Arc<Importer>,
+    #[new(default)]
     bucket: OnceLock<Arc<Bucket>>,
+    #[new(default)]
     contents: Arc<Contents>,
     /// Held during a collection.
+    #[new(default)]
     collecting: Arc<tokio::sync::Mutex<()>>,
     /// Counts the entries that are to be written again, although their items look the same.
+    #[new(default)]
     renewals: AtomicU64,
 }
 
 impl BucketTier {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(local: &Arc<LocalNode>, importer: &Arc<Importer>) -> Arc<Self> {
-        Arc::new(Self {
-            renewals: AtomicU64::new(0),
-            local: local.clone(),
-            importer: importer.clone(),
-            collecting: Arc::default(),
-            bucket: OnceLock::new(),
-            contents: Arc::default(),
-        })
-    }
-
     /// Makes a bucket the durable tier of this node's store. Must be called within a Tokio runtime, and before
     /// the node starts as a member.
     pub fn use_bucket(self: &Arc<Self>, bucket: Arc<Bucket>) {

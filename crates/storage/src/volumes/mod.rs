@@ -44,35 +44,18 @@ pub use rollback::Revert;
 const SIZE_BYTES_MIN: u64 = 16 << 20;
 
 /// Operations on volumes.
+#[derive(derive_new::new)]
 pub struct Volumes {
     local: Arc<LocalNode>,
     quotas: Arc<Quotas>,
     files: Arc<StoredFiles>,
     bucket: Arc<BucketTier>,
     importer: Arc<Importer>,
+    #[new(default)]
     in_cluster: OnceLock<Arc<LocalVolumes>>,
 }
 
 impl Volumes {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(
-        local: &Arc<LocalNode>,
-        quotas: &Arc<Quotas>,
-        files: &Arc<StoredFiles>,
-        bucket: &Arc<BucketTier>,
-        importer: &Arc<Importer>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            local: local.clone(),
-            quotas: quotas.clone(),
-            files: files.clone(),
-            bucket: bucket.clone(),
-            importer: importer.clone(),
-            in_cluster: OnceLock::new(),
-        })
-    }
-
     /// Checks that a volume can be created, and returns its full name.
     ///
     /// # Errors

@@ -20,6 +20,7 @@
 mod totals;
 
 use std::collections::HashMap;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -228,7 +229,7 @@ impl Accounts {
                 return Err(refusal.exceeded);
             }
 
-            waiting.get_or_insert_with(|| Waiting::publish(&account, each.times(count)));
+            waiting.get_or_insert_with(|| publish_waiting(&account, each.times(count)));
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -252,7 +253,7 @@ impl Accounts {
             if let Some(permit) = self.within_allowance(tenant, &account, quota, wanted) {
                 return Ok(permit);
             }
-            let pending = Pending::publish(&account, wanted + spare);
+            let pending = publish_pending(&account, wanted + spare);
             let sum = self.exchange(tenant, if is_first { Allowances::Keep } else { Allowances::Revoke }).await;
             let is_current = sum.is_none() || !is_first;
             let revokes = !is_first || sum.is_none() && spare == Amounts::default();
@@ -513,42 +514,23 @@ impl Accounts {
     }
 }
 
-/// A request that other nodes see as pending while it is being decided.
-struct Pending<'a>(&'a Account, Amounts);
-
-impl<'a> Pending<'a> {
-    /// Also gives up the allowance, which the decision replaces.
-    fn publish(account: &'a Account, amounts: Amounts) -> Self {
+/// Shows other nodes a request as pending until the result is dropped. Also gives up the allowance, which the decision replaces.
+fn publish_pending(account: &Account, amounts: Amounts) -> impl Drop {
+    let mut ledger = account.ledger.lock();
+    ledger.pending = ledger.pending + amounts;
+    ledger.allowance = None;
+    DropGuard::new(account, move |account| {
         let mut ledger = account.ledger.lock();
-        (ledger.pending, ledger.allowance) = (ledger.pending + amounts, None);
-        Self(account, amounts)
-    }
+        ledger.pending = ledger.pending.less(amounts);
+    })
 }
 
-impl Drop for Pending<'_> {
-    fn drop(&mut self) {
-        let mut ledger = self.0.ledger.lock();
-        ledger.pending = ledger.pending.less(self.1);
-    }
-}
-
-/// A request that tasks on all nodes leave room for, until it is dropped.
-struct Waiting<'a> {
-    account: &'a Account,
-    amounts: Amounts,
-}
-
-impl<'a> Waiting<'a> {
-    fn publish(account: &'a Account, amounts: Amounts) -> Self {
+/// Makes tasks on all nodes leave room for a request, until the result is dropped.
+fn publish_waiting(account: &Account, amounts: Amounts) -> impl Drop {
+    let mut ledger = account.ledger.lock();
+    ledger.waiting = ledger.waiting + amounts;
+    DropGuard::new(account, move |account| {
         let mut ledger = account.ledger.lock();
-        ledger.waiting = ledger.waiting + amounts;
-        Self { account, amounts }
-    }
-}
-
-impl Drop for Waiting<'_> {
-    fn drop(&mut self) {
-        let mut ledger = self.account.ledger.lock();
-        ledger.waiting = ledger.waiting.less(self.amounts);
-    }
+        ledger.waiting = ledger.waiting.less(amounts);
+    })
 }

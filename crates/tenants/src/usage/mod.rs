@@ -24,13 +24,13 @@ use jiff::civil::Date;
 use membership::background::supervise;
 use membership::directory::DirectoryRequest;
 use membership::{ClusterError, LocalNode, Membership, OperationError, peers};
-use node::clock::unix_ms;
 use node::registry::Metered;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use types::Backoff;
 use types::NodeId;
+use types::time::unix_ms;
 
 use copies::Copies;
 pub use copies::{CopiesRequest, NodeUsage};
@@ -56,21 +56,19 @@ struct Departures {
 }
 
 /// Records and reports usage.
+#[derive(derive_new::new)]
 pub struct Metering {
     local: Arc<LocalNode>,
+    #[new(default)]
     files: OnceLock<(Arc<Days>, Arc<Copies>)>,
     /// Usage that could not be written yet. The lock is held while a file is written.
+    #[new(default)]
     unwritten: Mutex<Tenants>,
+    #[new(default)]
     written: Notify,
 }
 
 impl Metering {
-    /// Creates the service.
-    #[must_use]
-    pub fn new(local: &Arc<LocalNode>) -> Arc<Self> {
-        Arc::new(Self { local: local.clone(), files: OnceLock::new(), unwritten: Mutex::default(), written: Notify::new() })
-    }
-
     /// Starts writing usage to this directory. Must be called within a Tokio runtime, after the node has started as a member.
     pub fn start_metering(self: &Arc<Self>, directory: PathBuf) {
         let copies = Copies::new(&directory);

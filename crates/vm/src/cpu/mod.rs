@@ -18,7 +18,6 @@ pub(crate) mod topology;
 mod vcpu;
 mod vm;
 
-use std::fmt;
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::Arc;
@@ -84,21 +83,13 @@ impl ImageCpu {
 }
 
 /// Backend that runs guest code on a host.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum Backend {
     /// The kernel's KVM.
     Kvm,
     /// The software CPU.
     Soft,
-}
-
-impl fmt::Display for Backend {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Kvm => "kvm",
-            Self::Soft => "soft",
-        })
-    }
 }
 
 /// Factory for VMs on one of the backends.

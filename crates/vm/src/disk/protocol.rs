@@ -25,7 +25,7 @@ pub(crate) const FAILED: u8 = 1;
 pub(crate) const CACHED: u8 = 2;
 
 /// The kind of a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::FromRepr)]
 pub(crate) enum Operation {
     /// Reads up to the end of the first extent. The rest of the range is about to be read too.
     Read,
@@ -62,19 +62,10 @@ impl Request {
 
     /// Decodes a message into its tag, its header and its data. Returns `None` if it is invalid.
     pub(crate) fn decode(message: &[u8]) -> Option<(u8, Self, &[u8])> {
-        const OPERATIONS: [Operation; 7] = [
-            Operation::Read,
-            Operation::Write,
-            Operation::WriteZeros,
-            Operation::Discard,
-            Operation::Mark,
-            Operation::Flush,
-            Operation::ReadShared,
-        ];
         let (&[operation, 0, 0, tag], rest) = message.split_first_chunk()? else { return None };
         let (len, rest) = rest.split_first_chunk()?;
         let (offset, data) = rest.split_first_chunk()?;
-        let operation = *OPERATIONS.get(usize::from(operation))?;
+        let operation = Operation::from_repr(operation.into())?;
         let request = Self { operation, len: u32::from_le_bytes(*len), offset: u64::from_le_bytes(*offset) };
         let data_len = if operation == Operation::Write { request.len as usize } else { 0 };
         (request.len <= REQUEST_LEN_MAX && data.len() == data_len).then_some((tag, request, data))

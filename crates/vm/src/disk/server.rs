@@ -45,6 +45,8 @@ pub(crate) struct Server {
 }
 
 /// The node's side of one worker's disk.
+#[derive(derive_more::Debug)]
+#[debug("Attachment({number:?})")]
 pub(crate) struct Attachment {
     number: u64,
     socket: OwnedFd,
@@ -359,10 +361,4 @@ fn invalid_request() -> Ended {
 
 fn crashed(detail: String) -> Ended {
     Ended { reason: Reason::WorkerCrashed, detail }
-}
-
-impl std::fmt::Debug for Attachment {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Attachment").field("number", &self.number).finish_non_exhaustive()
-    }
 }

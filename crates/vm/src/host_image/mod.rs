@@ -83,6 +83,8 @@ pub trait PageSource: Send + Sync {
 }
 
 /// An image whose memory is still arriving; see the module's documentation.
+#[derive(derive_more::Debug)]
+#[debug("HostImage({digest:?}, resident: {:?})", self.resident())]
 pub struct HostImage {
     /// The digest of `head`.
     digest: Digest,
@@ -390,11 +392,5 @@ impl HostImage {
 
     fn lock_aliases(&self) -> MutexGuard<'_, Option<Vec<Alias>>> {
         self.aliases.lock()
-    }
-}
-
-impl std::fmt::Debug for HostImage {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("HostImage").field("digest", &self.digest).field("resident", &self.resident()).finish_non_exhaustive()
     }
 }

@@ -1,6 +1,5 @@
 //! A child whose page faults on absent memory are reported through userfaultfd.
 
-use std::fmt;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
@@ -26,6 +25,8 @@ pub(crate) trait Keeper: Send + Sync {
 ///
 /// The pager holds it until the child is gone, or all of its memory is resident: closing the descriptor too early would let the
 /// child see zeros.
+#[derive(derive_more::Debug)]
+#[debug("Watched({machine:?}, faults: {:?})", self.faults())]
 pub struct Watched {
     machine: MachineId,
     watch: Watch,
@@ -157,11 +158,5 @@ impl Watched {
 impl AsFd for Watched {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.watch.as_fd()
-    }
-}
-
-impl fmt::Debug for Watched {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Watched").field("machine", &self.machine).field("faults", &self.faults()).finish_non_exhaustive()
     }
 }

@@ -11,7 +11,8 @@ pub(crate) trait Dependent: Send + Sync {
 }
 
 /// The dependents of an image. Dropping this list notifies each of them.
-#[derive(Default)]
+#[derive(Default, derive_more::Debug)]
+#[debug("Dependents")]
 pub(crate) struct Dependents(Mutex<Vec<Weak<dyn Dependent>>>);
 
 impl Dependents {
@@ -21,12 +22,6 @@ impl Dependents {
         if !dependents.iter().any(|known| Weak::ptr_eq(known, &dependent)) {
             dependents.push(dependent);
         }
-    }
-}
-
-impl std::fmt::Debug for Dependents {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Dependents").finish_non_exhaustive()
     }
 }
 

@@ -5,7 +5,6 @@
 //! places them into a child when it touches them.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -15,7 +14,8 @@ pub(crate) const PAGE_LEN: usize = 4096;
 const EXTENT_PAGES: usize = EXTENT_LEN / PAGE_LEN;
 
 /// The loose pages of a region.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("LoosePages({} extents)", extents.len())]
 pub(crate) struct LoosePages {
     extents: BTreeMap<ExtentIndex, Arc<LooseExtent>>,
     /// `None` if there are no loose pages.
@@ -88,12 +88,6 @@ impl LoosePages {
         let extents: BTreeMap<_, _> = kept.map(|(extent, loose)| (*extent, Arc::clone(loose))).collect();
         let account = self.account.clone().filter(|_| !extents.is_empty());
         Self { extents, account }
-    }
-}
-
-impl fmt::Debug for LoosePages {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LoosePages").field("extents", &self.extents.len()).finish_non_exhaustive()
     }
 }
 

@@ -17,6 +17,7 @@ pub mod users;
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
+use strum::VariantArray;
 
 /// Fix hint for errors whose cause can only be found by checking the whole host with `farfork doctor`.
 pub const SEE_DOCTOR: &str = "run farfork doctor, which lists what is missing and how to fix it";
@@ -29,7 +30,7 @@ pub fn has_landlock() -> bool {
 }
 
 /// A mechanism that confines a worker.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, VariantArray)]
 #[expect(missing_docs, reason = "self-explanatory; docs/security.md lists what each blocks")]
 pub enum Mechanism {
     UserNamespace,
@@ -52,22 +53,7 @@ pub enum Mechanism {
 
 impl Mechanism {
     /// All mechanisms.
-    pub const ALL: [Self; 14] = [
-        Self::UserNamespace,
-        Self::MountNamespace,
-        Self::PidNamespace,
-        Self::NetNamespace,
-        Self::IpcNamespace,
-        Self::UtsNamespace,
-        Self::OwnUid,
-        Self::NoCapabilities,
-        Self::NoNewPrivileges,
-        Self::NotDumpable,
-        Self::Limits,
-        Self::Landlock,
-        Self::Seccomp,
-        Self::ControlGroup,
-    ];
+    pub const ALL: &[Self] = Self::VARIANTS;
 }
 
 /// The set of enabled confinement mechanisms. All are enabled, except in tests that disable some to show what they block.

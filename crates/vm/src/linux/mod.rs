@@ -16,7 +16,7 @@ mod kernel;
 mod mp_tables;
 mod packed;
 mod params;
-mod registers;
+pub(crate) mod registers;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod testing;
 

@@ -1,7 +1,7 @@
 //! Sets up the first vCPU for the 64-bit boot protocol: long mode, identity-mapped low memory, interrupts disabled, and RSI
 //! pointing to the boot parameters.
 
-use kvm_bindings::{Msrs, kvm_dtable, kvm_msr_entry, kvm_regs, kvm_segment};
+use kvm_bindings::{Msrs, kvm_dtable, kvm_lapic_state, kvm_msr_entry, kvm_regs, kvm_segment};
 use types::GuestAddress;
 
 use super::{LinuxError, Start};
@@ -66,11 +66,8 @@ fn set_registers(vcpu: &mut Vcpu, start: Start) -> Result<(), BuildError> {
         kvm_regs { rip: start.entry.0, rsp: STACK, rbp: STACK, rsi: start.boot_params.0, rflags: 2, ..Default::default() };
     vcpu.set_regs(&regs)?;
     let mut lapic = vcpu.lapic()?;
-    for (register, delivery) in [(LVT0, DELIVER_EXTINT), (LVT1, DELIVER_NMI)] {
-        for (byte, value) in lapic.regs[register..register + 4].iter_mut().zip(delivery.to_le_bytes()) {
-            *byte = value.cast_signed();
-        }
-    }
+    set_apic_register(&mut lapic, LVT0, DELIVER_EXTINT);
+    set_apic_register(&mut lapic, LVT1, DELIVER_NMI);
     vcpu.set_lapic(&lapic)?;
     let entries = MSRS.map(|(index, data)| kvm_msr_entry { index, data, ..Default::default() });
     // These MSRs are optional: the kernel also boots on a host that lacks one.
@@ -78,14 +75,19 @@ fn set_registers(vcpu: &mut Vcpu, start: Start) -> Result<(), BuildError> {
     Ok(())
 }
 
-fn segment(selector: u16, type_: u8, long: bool) -> kvm_segment {
+pub(crate) fn set_apic_register(lapic: &mut kvm_lapic_state, register: usize, value: u32) {
+    lapic.regs[register..register + 4].copy_from_slice(&value.to_le_bytes().map(u8::cast_signed));
+}
+
+/// Returns a flat segment. Its privilege level is the one that the selector requests.
+pub(crate) fn segment(selector: u16, type_: u8, long: bool) -> kvm_segment {
     kvm_segment {
         base: 0,
         limit: 0xFFFF_FFFF,
         selector,
         type_,
         present: 1,
-        dpl: 0,
+        dpl: (selector & 3) as u8,
         db: u8::from(!long),
         s: 1,
         l: u8::from(long),

@@ -75,17 +75,13 @@ pub(crate) trait Observer: Send + Sync {
 }
 
 /// The state that vCPU threads and controller share.
+#[derive(derive_more::Debug)]
+#[debug("Monitor({kickers:?})")]
 pub(crate) struct Monitor {
     state: Mutex<State>,
     changed: Condvar,
     kickers: Vec<Kicker>,
     observer: Option<Arc<dyn Observer>>,
-}
-
-impl std::fmt::Debug for Monitor {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Monitor").field("kickers", &self.kickers).finish_non_exhaustive()
-    }
 }
 
 /// Next action of a vCPU thread.

@@ -1,6 +1,7 @@
 //! A vCPU's thread: runs the vCPU while the machine is not paused or stopped, and handles its VM exits.
 
 use std::io;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Instant;
@@ -44,25 +45,17 @@ pub(crate) fn spawn(context: VcpuThread) -> io::Result<JoinHandle<()>> {
     std::thread::Builder::new().name(name).stack_size(STACK_SIZE).spawn(move || context.main_loop())
 }
 
-/// Reports the thread's exit when dropped, so that the controller never waits for a thread that has panicked.
-struct ExitGuard<'a> {
-    monitor: &'a Monitor,
-    index: usize,
-}
-
-impl Drop for ExitGuard<'_> {
-    fn drop(&mut self) {
-        self.monitor.leave(self.index);
-        if std::thread::panicking() {
-            let detail = format!("vCPU {}: thread panicked; the message is on stderr", self.index);
-            self.monitor.end(Ended { reason: Reason::KvmInternal, detail });
-        }
-    }
-}
-
 impl VcpuThread {
     fn main_loop(self) {
-        let _guard = ExitGuard { monitor: &self.monitor, index: self.index };
+        // Report the exit in any case, so that the controller never waits for a thread that has panicked.
+        let index = self.index;
+        let _guard = DropGuard::new(&self.monitor, |monitor| {
+            monitor.leave(index);
+            if std::thread::panicking() {
+                let detail = format!("vCPU {index}: thread panicked; the message is on stderr");
+                monitor.end(Ended { reason: Reason::KvmInternal, detail });
+            }
+        });
         if let Some(confine) = self.confine
             && let Err(error) = confine()
         {

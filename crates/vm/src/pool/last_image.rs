@@ -1,7 +1,6 @@
 //! The node's record of the image that a machine's next freeze builds on, and of the memory that is charged to the machine.
 
 use std::fs::File;
-use std::ops::Deref;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -48,7 +47,8 @@ struct Turns {
 }
 
 /// The exclusive right to freeze a machine, rebase it or page it out. A freeze passes it on to the thread that completes it.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref)]
+#[deref(forward)]
 pub(super) struct Turn(Arc<LastImage>);
 
 impl LastImage {
@@ -159,14 +159,6 @@ impl Turn {
         if std::thread::Builder::new().name("rebase".into()).spawn(run.clone()).is_err() {
             run();
         }
-    }
-}
-
-impl Deref for Turn {
-    type Target = LastImage;
-
-    fn deref(&self) -> &LastImage {
-        &self.0
     }
 }
 

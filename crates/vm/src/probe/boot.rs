@@ -2,7 +2,7 @@
 
 use std::fs::File;
 
-use kvm_bindings::{KVM_MP_STATE_RUNNABLE, Msrs, kvm_dtable, kvm_lapic_state, kvm_msr_entry, kvm_regs, kvm_segment};
+use kvm_bindings::{KVM_MP_STATE_RUNNABLE, Msrs, kvm_dtable, kvm_msr_entry, kvm_regs, kvm_segment};
 use thiserror::Error;
 use types::{GuestAddress, MachineId, MemorySize, PAGE_SIZE, PageIndex};
 
@@ -10,6 +10,7 @@ use super::{MESSAGE_VECTOR, TIMER_VECTOR, block};
 use crate::class::Class;
 use crate::cpu::Vcpu;
 use crate::host::Host;
+use crate::linux::registers::{segment, set_apic_register};
 use crate::machine::Machine;
 use crate::machine::frame::{BuildError, os_step};
 use crate::memfd::first_memory;
@@ -202,28 +203,6 @@ fn set_registers(vcpu: &mut Vcpu, index: usize) -> Result<(), BuildError> {
             let source = std::io::Error::from_raw_os_error(libc::EINVAL);
             Err(BuildError::Step { step: "enabling kvmclock (KVM_SET_MSRS)", source })
         }
-    }
-}
-
-fn segment(selector: u16, type_: u8, long: bool) -> kvm_segment {
-    kvm_segment {
-        base: 0,
-        limit: 0xFFFF_FFFF,
-        selector,
-        type_,
-        present: 1,
-        dpl: 3,
-        db: u8::from(!long),
-        s: 1,
-        l: u8::from(long),
-        g: 1,
-        ..Default::default()
-    }
-}
-
-fn set_apic_register(lapic: &mut kvm_lapic_state, register: usize, value: u32) {
-    for (byte, value) in lapic.regs[register..register + 4].iter_mut().zip(value.to_le_bytes()) {
-        *byte = value.cast_signed();
     }
 }
 

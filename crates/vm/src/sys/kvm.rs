@@ -1,13 +1,12 @@
 //! KVM ioctls that take addresses, and the `kvm_run` page through which a vCPU is kicked.
 
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd};
-use std::ptr::NonNull;
+use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd, OwnedFd};
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use kvm_bindings::{kvm_pre_fault_memory, kvm_run, kvm_userspace_memory_region, kvm_xsave};
 use kvm_ioctls::{Kvm, VcpuFd, VmFd};
-use rustix::mm::{MapFlags, ProtFlags};
+use memmap2::{MmapOptions, MmapRaw};
 use types::GuestAddress;
 
 use super::slot::Slot;
@@ -72,38 +71,20 @@ pub(crate) fn from_descriptor(device: OwnedFd) -> Kvm {
 
 /// The page that KVM shares with the process that runs a vCPU.
 #[derive(Debug)]
-pub(crate) struct RunPage(NonNull<kvm_run>);
-
-// SAFETY: the page is shared memory between the kernel and this process; the only field touched here is one byte, atomically.
-unsafe impl Send for RunPage {}
-// SAFETY: threads that share the page access only its `immediate_exit` byte, and do so atomically.
-unsafe impl Sync for RunPage {}
+pub(crate) struct RunPage(MmapRaw);
 
 impl RunPage {
     pub(crate) fn of(vcpu: &VcpuFd) -> io::Result<Self> {
-        let prot = ProtFlags::READ | ProtFlags::WRITE;
-        // SAFETY: `vcpu` owns the descriptor and keeps it open during this call.
-        let fd: BorrowedFd<'_> = unsafe { BorrowedFd::borrow_raw(vcpu.as_raw_fd()) };
-        // SAFETY: a fresh mapping at an address of the kernel's choice, of the page that every vCPU descriptor has at offset 0.
-        let page = unsafe { rustix::mm::mmap(std::ptr::null_mut(), RUN_PAGE_SIZE, prot, MapFlags::SHARED, fd.as_fd(), 0) }?;
-        Ok(Self(NonNull::new(page.cast()).ok_or(io::ErrorKind::OutOfMemory)?))
+        MmapOptions::new().len(RUN_PAGE_SIZE).map_raw(vcpu).map(Self)
     }
 
     /// Sets whether the next guest entry returns immediately.
     pub(super) fn set_immediate_exit(&self, on: bool) {
         // SAFETY: the mapping lives as long as `self`, and the field lies within its first page.
-        let byte = unsafe { &raw mut (*self.0.as_ptr()).immediate_exit };
+        let byte = unsafe { &raw mut (*self.0.as_mut_ptr().cast::<kvm_run>()).immediate_exit };
         // SAFETY: the byte needs no alignment and is mapped as long as `self` lives. This process accesses it only atomically.
         let flag = unsafe { AtomicU8::from_ptr(byte) };
         flag.store(u8::from(on), Ordering::SeqCst);
-    }
-}
-
-impl Drop for RunPage {
-    fn drop(&mut self) {
-        // SAFETY: mapped in `of`, and no pointer to it is kept elsewhere.
-        let unmapped = unsafe { rustix::mm::munmap(self.0.as_ptr().cast(), RUN_PAGE_SIZE) };
-        assert!(unmapped.is_ok(), "unmapping the run page cannot fail: {unmapped:?}");
     }
 }
 

@@ -5,11 +5,9 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::AsFd;
-use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-use rustix::mm::{MapFlags, ProtFlags};
+use memmap2::{MmapOptions, MmapRaw};
 use rustix::thread::futex;
 use types::MachineId;
 use uuid::Uuid;
@@ -29,12 +27,7 @@ struct Page {
 
 /// The node's end of the latch.
 #[derive(Debug)]
-pub(crate) struct Latch(NonNull<Page>);
-
-// SAFETY: the page is shared memory, of which only atomic fields are accessed.
-unsafe impl Send for Latch {}
-// SAFETY: threads that share the latch access only atomic fields of its page.
-unsafe impl Sync for Latch {}
+pub(crate) struct Latch(MmapRaw);
 
 impl Latch {
     /// Creates a closed latch, and the memfd from which a worker maps its end.
@@ -46,22 +39,13 @@ impl Latch {
 
     /// Opens the latch, so that the worker starts as the machine `id`.
     pub(crate) fn open(&self, id: MachineId) {
-        // SAFETY: mapped until `self` is dropped, and large enough: see `map`.
-        let page = unsafe { self.0.as_ref() };
+        let page = page_of(&self.0);
         let (high, low) = id.as_uuid().as_u64_pair();
         page.id[0].store(high, Ordering::Relaxed);
         page.id[1].store(low, Ordering::Relaxed);
         page.is_open.store(1, Ordering::Release);
         // This can only fail for an address that is not mapped.
         futex::wake(&page.is_open, futex::Flags::empty(), 1).unwrap_or_default();
-    }
-}
-
-impl Drop for Latch {
-    fn drop(&mut self) {
-        // SAFETY: mapped in `new`, and no reference to it is kept.
-        let unmapped = unsafe { rustix::mm::munmap(self.0.as_ptr().cast(), PAGE_LEN) };
-        assert!(unmapped.is_ok(), "unmapping the latch cannot fail: {unmapped:?}");
     }
 }
 
@@ -74,9 +58,7 @@ impl Latched {
         if memfd::size(memfd)? < PAGE_LEN as u64 {
             return Err(io::ErrorKind::InvalidInput.into());
         }
-        let page = map(memfd)?;
-        // SAFETY: this process never unmaps the page, so a `'static` reference to it stays valid.
-        Ok(Self(unsafe { page.as_ref() }))
+        Ok(Self(page_of(Box::leak(Box::new(map(memfd)?)))))
     }
 
     /// Waits until the node opens the latch. Returns the ID that the machine gets.
@@ -91,12 +73,13 @@ impl Latched {
 }
 
 /// Maps the page read-write and pre-faults it.
-fn map(memfd: &File) -> io::Result<NonNull<Page>> {
-    let prot = ProtFlags::READ | ProtFlags::WRITE;
-    let flags = MapFlags::SHARED | MapFlags::POPULATE;
-    // SAFETY: a fresh mapping at an address of the kernel's choice. Zeros are a valid `Page`, which is smaller than 4 KiB.
-    let page = unsafe { rustix::mm::mmap(std::ptr::null_mut(), PAGE_LEN, prot, flags, memfd.as_fd(), 0) }?;
-    Ok(NonNull::new(page.cast()).ok_or(io::ErrorKind::OutOfMemory)?)
+fn map(memfd: &File) -> io::Result<MmapRaw> {
+    MmapOptions::new().len(PAGE_LEN).populate().map_raw(memfd)
+}
+
+fn page_of(mapping: &MmapRaw) -> &Page {
+    // SAFETY: `map` has mapped a whole page, which lives as long as `mapping`. Any bytes are a valid `Page`, whose fields are atomic.
+    unsafe { &*mapping.as_ptr().cast() }
 }
 
 #[cfg(test)]

@@ -260,7 +260,7 @@ fn each_earlier_mechanism_blocks_on_its_own() {
 fn every_mechanism_has_a_case_and_names_are_unique() {
     let names: BTreeSet<_> = attempts::cases().map(|case| case.name).collect();
     assert_eq!(names.len(), attempts::cases().count(), "two cases have the same name");
-    for mechanism in Mechanism::ALL {
+    for &mechanism in Mechanism::ALL {
         assert!(attempts::cases().any(|case| case.refused_by == mechanism), "{mechanism:?} refuses nothing");
     }
     for case in attempts::cases() {
@@ -277,7 +277,7 @@ fn a_machine_runs_in_a_jail_without_any_one_mechanism() {
         return println!("skipped: only root can leave a mechanism out without losing others");
     }
     let mut pools = Pools::new();
-    for mechanism in Mechanism::ALL {
+    for &mechanism in Mechanism::ALL {
         let machine =
             pools.machine(&BTreeSet::from([mechanism]), false, false).unwrap_or_else(|error| panic!("{mechanism:?}: {error}"));
         machine.kill();

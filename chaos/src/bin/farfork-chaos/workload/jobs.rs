@@ -142,35 +142,13 @@ async fn has_ended(cluster: &Cluster, host: usize, id: &str) -> Result<bool, Fai
 }
 
 fn request(template: &str, key: String) -> JobRequest {
+    let work = Work::Exec(["sh", "-c", TASK].map(str::to_owned).to_vec());
     JobRequest {
-        template: template.to_owned(),
-        inputs: Inputs::Count(TASKS),
-        work: Work::Exec(["sh", "-c", TASK].map(str::to_owned).to_vec()),
         key: Some(key),
-        name: None,
-        env: BTreeMap::new(),
-        workdir: None,
-        user: None,
-        files: None,
-        outputs: Vec::new(),
-        output_limit_bytes: None,
-        memory_bytes: None,
-        cpu_millis: None,
         spread: JobSpread::Spread,
-        labels: BTreeMap::new(),
-        replicas: 1,
         // Allow many retries, so that injected faults cannot make a task fail permanently.
         retries: 100,
-        deadline_ms: None,
-        task_deadline_ms: None,
-        max_parallel: None,
-        placeholders: true,
-        json_inputs: false,
-        network: false,
-        egress: None,
-        task_numbers: Vec::new(),
-        rate_limits: Default::default(),
-        volumes: Vec::new(),
+        ..JobRequest::new(template.to_owned(), Inputs::Count(TASKS), work)
     }
 }
 

@@ -11,6 +11,7 @@ use rustix::mount::{UnmountFlags, unmount};
 
 use super::super::container::{context, mount_new};
 use super::super::copy::{copy_attributes, copy_file};
+use super::super::entries::remove;
 use super::pem;
 
 /// The file system type of overlayfs, from linux/magic.h.
@@ -94,15 +95,6 @@ fn write_back(upper: &Path, lower: &Path, addition: &[u8]) -> io::Result<()> {
         copy_attributes(&source, &target)?;
     }
     Ok(())
-}
-
-/// Removes a file or a directory, if there is one.
-fn remove(path: &Path) -> io::Result<()> {
-    match fs::symlink_metadata(path) {
-        Ok(metadata) if metadata.is_dir() => fs::remove_dir_all(path),
-        Ok(_) => fs::remove_file(path),
-        Err(_) => Ok(()),
-    }
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ mod trace;
 
 use std::net::Ipv4Addr;
 use std::process::Command;
-use std::{fmt, fs, io};
+use std::{fs, io};
 
 use ipnet::Ipv4Net;
 use thiserror::Error;
@@ -24,7 +24,8 @@ const EXAMPLE_GUEST: Ipv4Addr = Ipv4Addr::new(10, 90, 0, 2);
 const EXAMPLE_TABLE: &str = "inet farfork";
 
 /// A firewall that drops traffic which guests need.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{firewall} drops guests' {}", dropped.join(", "))]
 pub struct Obstacle {
     /// The firewall's name.
     pub firewall: String,
@@ -57,12 +58,6 @@ impl Obstacle {
     #[must_use]
     pub fn script(&self) -> String {
         self.commands.join(" && ")
-    }
-}
-
-impl fmt::Display for Obstacle {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} drops guests' {}", self.firewall, self.dropped.join(", "))
     }
 }
 

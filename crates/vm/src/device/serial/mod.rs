@@ -72,6 +72,8 @@ impl Write for Console {
 }
 
 /// The serial port of one machine.
+#[derive(derive_more::Debug)]
+#[debug("Serial({interrupt:?})")]
 pub struct Serial {
     uart: vm_superio::Serial<Interrupt, NoEvents, Console>,
     console: Console,
@@ -157,12 +159,6 @@ impl Device for Serial {
     fn restore(&mut self, state: SerialState) -> Result<(), BadDeviceState> {
         self.uart = state.into_uart(self.interrupt.clone(), self.console.clone())?;
         Ok(())
-    }
-}
-
-impl std::fmt::Debug for Serial {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Serial").field("interrupt", &self.interrupt).finish_non_exhaustive()
     }
 }
 

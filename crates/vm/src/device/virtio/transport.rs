@@ -41,6 +41,8 @@ pub(super) struct Registers {
 }
 
 /// A virtio device with its registers, queues and interrupt line.
+#[derive(derive_more::Debug)]
+#[debug("Transport({device:?}, {registers:?})")]
 pub(crate) struct Transport<D> {
     pub(crate) device: D,
     pub(super) registers: Registers,
@@ -229,12 +231,6 @@ impl<D: VirtioDevice> Transport<D> {
 
     fn has(&self, bit: u32) -> bool {
         self.registers.status & bit != 0
-    }
-}
-
-impl<D: std::fmt::Debug> std::fmt::Debug for Transport<D> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Transport").field("device", &self.device).field("registers", &self.registers).finish_non_exhaustive()
     }
 }
 

@@ -70,6 +70,8 @@ pub enum Given {
 }
 
 /// The resources created for a [`Given`].
+#[derive(derive_more::Debug)]
+#[debug("Gift({descriptors:?}, {about:?})")]
 pub struct Gift {
     /// Descriptors for the worker.
     pub descriptors: Vec<OwnedFd>,
@@ -77,12 +79,6 @@ pub struct Gift {
     pub about: u64,
     took_effect: Box<dyn Fn() -> bool>,
     _kept: Box<dyn Any>,
-}
-
-impl std::fmt::Debug for Gift {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Gift").field("descriptors", &self.descriptors).field("about", &self.about).finish_non_exhaustive()
-    }
 }
 
 /// How long the node waits for the effect of an attempt to become visible.

@@ -62,7 +62,7 @@ pub fn render_cases() -> String {
     let (strict, layered): (Vec<&Case>, Vec<&Case>) = cases().partition(|case| case.behind.is_empty());
     let (count, first) = (strict.len() + layered.len(), strict.len());
     line(&mut page, &format!("\n{count} attempts. In {first} of them the named mechanism is the first that refuses."));
-    for mechanism in Mechanism::ALL.into_iter().rev() {
+    for &mechanism in Mechanism::ALL.iter().rev() {
         let head = "| attempt | thread | what it does | provided | removed first | result |\n|---|---|---|---|---|---|";
         section(&mut page, &format!("Refused by {mechanism:?}"), head);
         for Case { name, what, thread, behind, refusal, given, .. } in cases().filter(|case| case.refused_by == mechanism) {
@@ -75,30 +75,13 @@ pub fn render_cases() -> String {
             let refusal = match refusal {
                 Refusal::Killed => "SIGSYS".to_owned(),
                 Refusal::OutOfMemory => "SIGKILL: out of memory".to_owned(),
-                Refusal::Errno(errno) => format!("`{}`", name_of(*errno)),
+                Refusal::Errno(errno) => format!("`{}`", syscalls::Errno::new(*errno).name().expect("the errno has a name")),
                 Refusal::NoEffect => "no effect".to_owned(),
             };
             line(&mut page, &format!("| {name} | {thread} | {what} | {given} | {} | {refusal} |", behind.join(", ")));
         }
     }
     page
-}
-
-/// Returns the symbolic name of an errno.
-fn name_of(errno: i32) -> &'static str {
-    match errno {
-        libc::EPERM => "EPERM",
-        libc::ENOENT => "ENOENT",
-        libc::ESRCH => "ESRCH",
-        libc::EAGAIN => "EAGAIN",
-        libc::ENOMEM => "ENOMEM",
-        libc::EACCES => "EACCES",
-        libc::EMFILE => "EMFILE",
-        libc::EFBIG => "EFBIG",
-        libc::ENETUNREACH => "ENETUNREACH",
-        libc::ECONNREFUSED => "ECONNREFUSED",
-        other => panic!("errno {other} has no name in this table"),
-    }
 }
 
 fn section(page: &mut String, title: &str, head: &str) {

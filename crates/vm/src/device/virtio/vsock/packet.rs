@@ -5,7 +5,7 @@ pub(super) const HEADER_LEN: usize = 44;
 const STREAM: u16 = 1;
 
 /// Packet operation, numbered as in the standard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::FromRepr)]
 pub(super) enum Op {
     Request = 1,
     Response = 2,
@@ -36,16 +36,6 @@ impl Header {
         let word = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
         let long = |at: usize| u64::from(word(at)) | u64::from(word(at + 4)) << 32;
         let half = |at: usize| u16::from_le_bytes([bytes[at], bytes[at + 1]]);
-        let op = match half(30) {
-            1 => Op::Request,
-            2 => Op::Response,
-            3 => Op::Reset,
-            4 => Op::Shutdown,
-            5 => Op::Data,
-            6 => Op::CreditUpdate,
-            7 => Op::CreditRequest,
-            _ => return None,
-        };
         Some(Self {
             source_cid: long(0),
             destination_cid: long(8),
@@ -53,7 +43,7 @@ impl Header {
             destination_port: word(20),
             len: word(24),
             is_stream: half(28) == STREAM,
-            op,
+            op: Op::from_repr(half(30).into())?,
             flags: word(32),
             buf_alloc: word(36),
             fwd_cnt: word(40),
