@@ -31,5 +31,11 @@ pub fn wall() -> SystemTime {
 /// The time of [`wall`] in milliseconds since the Unix epoch.
 #[must_use]
 pub fn now_ms() -> u64 {
-    types::time::unix_ms(wall())
+    unix_ms(wall())
+}
+
+/// Converts a time to milliseconds since the Unix epoch.
+#[must_use]
+pub fn unix_ms(time: SystemTime) -> u64 {
+    types::time::milliseconds(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
 }

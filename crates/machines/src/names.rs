@@ -23,12 +23,12 @@ use membership::peers::{Call, Message};
 use membership::placing::name_of;
 use membership::{ClusterError, LocalNode, OperationError};
 use node::NodeError;
+use node::unix_ms;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use storage::paused::record_of;
 use storage::saved::SavedMachine;
 use tokio::time::{Instant, timeout_at};
-use types::time::unix_ms;
 use types::{Digest, FullName, MachineId, Name, NodeId, Tenant};
 use uuid::Uuid;
 

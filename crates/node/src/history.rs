@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use api::wire::{Effect, Event, EventKind, History, Inheritance};
 use types::ancestry::{Ancestry, Link, Point, Scope};
-use types::time::unix_ms;
 use types::{Digest, MachineId, Tenant};
 use uuid::Uuid;
 
@@ -28,7 +27,7 @@ pub enum Ancestor {
 /// Returns an event that happens now.
 #[must_use]
 pub fn event(kind: EventKind, machine: MachineId, source: Option<String>) -> Event {
-    Event { id: Uuid::now_v7(), kind, machine, unix_ms: unix_ms(identity::clock::wall()), source, message: None, state: None }
+    Event { id: Uuid::now_v7(), kind, machine, unix_ms: identity::clock::now_ms(), source, message: None, state: None }
 }
 
 /// Returns the history of a machine that begins a lineage.

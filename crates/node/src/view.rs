@@ -5,7 +5,8 @@ use api::wire::{
     BuildingNow, Console, EndedBecause, EventKind, Failed, Failure, ForkAnswer, History, Image, Machine, MachineAnswer, Ready,
     Residency, State, StepTook, TaskOf, Template,
 };
-use types::time::{unix_ms, us};
+use identity::clock::unix_ms;
+use types::time::us;
 use types::{Digest, ImageId};
 
 use crate::engine;

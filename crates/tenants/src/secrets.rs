@@ -14,7 +14,6 @@ use node::NodeError;
 use node::guest_network::{self, Gateway, GuestId, GuestStream, Interception, check_header, host_pattern, matches_host};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
-use types::time::unix_ms;
 use types::{Secret, Tenant};
 use uuid::Uuid;
 
@@ -85,7 +84,7 @@ impl SecretStore {
             return Err(OperationError::new(ErrorCode::BadRequest, message, "replace or remove that secret"));
         }
         self.ensure_authority(&tenant).await?;
-        let now = unix_ms(identity::clock::wall());
+        let now = identity::clock::now_ms();
         let (id, version, created_unix_ms, updated_unix_ms) = (Uuid::now_v7(), 1, now, now);
         let secret =
             StoredSecret { id, value, hosts, header, prefix, allow_http, metadata, version, created_unix_ms, updated_unix_ms };

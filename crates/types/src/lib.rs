@@ -14,7 +14,7 @@
 //! | [`reason`] | reason codes for stopped machines and failed operations; CLI exit codes |
 //! | [`text`] | decoding of text files; escaping of unprintable characters |
 //! | `document` | TOML parsing with errors that name the line and the field |
-//! | [`time`] | times and durations as whole numbers |
+//! | [`time`] | durations as whole numbers |
 //! | [`backoff`] | delays between retries |
 //! | [`secret`] | redaction of secrets |
 //! | `system_calls` | the system calls that every jail allows |

@@ -1,12 +1,6 @@
-//! Times as the API shows them.
+//! Durations as the API shows them.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
-
-/// Converts a time to milliseconds since the Unix epoch.
-#[must_use]
-pub fn unix_ms(time: SystemTime) -> u64 {
-    milliseconds(time.duration_since(UNIX_EPOCH).unwrap_or_default())
-}
+use std::time::Duration;
 
 /// Converts a duration to whole milliseconds.
 #[must_use]

@@ -25,9 +25,10 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Args;
+use identity::clock::unix_ms;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
-use types::time::{milliseconds, unix_ms};
+use types::time::milliseconds;
 
 use super::error::CliError;
 use super::names::full_name;

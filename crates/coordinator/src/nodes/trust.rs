@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use api::wire::{Certificate, Role, TrustedNode};
+use identity::clock::unix_ms;
 use membership::OperationError;
 use node::trust;
 use types::Tenant;
-use types::time::unix_ms;
 
 use super::Nodes;
 

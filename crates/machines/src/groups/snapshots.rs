@@ -20,12 +20,12 @@ use membership::labels::NETWORK;
 use membership::{LocalNode, Membership, OperationError};
 use node::NodeError;
 use node::service::Capture;
+use node::unix_ms;
 use serde::{Deserialize, Serialize};
 use storage::paused::CANDIDATES_MAX;
 use storage::templates::Templates;
 use tenants::quotas::Quotas;
 use tokio::time::Instant;
-use types::time::unix_ms;
 use types::time::us;
 use types::{FullName, Name, NodeId, Secret};
 

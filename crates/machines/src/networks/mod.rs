@@ -33,9 +33,9 @@ use node::NodeError;
 use node::guest_network::random_private_address;
 use node::service::ForkSpec;
 use node::settings::Record;
+use node::unix_ms;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-use types::time::unix_ms;
 use types::{Digest, MachineId, Name, NodeId, Secret, Tenant};
 
 pub(crate) use survey::Reservation;

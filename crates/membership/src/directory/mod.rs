@@ -20,7 +20,6 @@ use api::wire::Machine;
 use control::state::Life;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
-use types::time::unix_ms;
 use types::{MachineId, NodeId, Tenant};
 
 use crate::peers::{Call, Message};
@@ -149,7 +148,7 @@ pub async fn record_losses(local: Arc<LocalNode>) {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let Some(leader) = member.consensus.leader() else { continue };
         let recorder = member.directory_nodes().into_iter().map(|(voter, _)| voter).min_by_key(|voter| *voter != leader);
-        let events = member.directory.lock().update(&member.consensus.stale(), unix_ms(identity::clock::wall()));
+        let events = member.directory.lock().update(&member.consensus.stale(), identity::clock::now_ms());
         if recorder == Some(member.node) {
             events.into_iter().for_each(|event| local.event_log().record(event));
         }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use types::time::unix_ms;
 use types::{MachineId, NodeId};
 
 use super::{DirectoryRequest, Entry, Report};
@@ -36,7 +35,7 @@ pub async fn report_machines(local: Arc<LocalNode>) {
         if !member.is_registered(&member.consensus.stale()) {
             continue;
         }
-        let now = unix_ms(identity::clock::wall());
+        let now = identity::clock::now_ms();
         let running = local.service().machines().running_ids().into_iter();
         since = running.map(|id| (id, since.get(&id).copied().unwrap_or(now))).collect();
         let voters: BTreeMap<NodeId, u64> = member.directory_nodes().into_iter().collect();

@@ -6,7 +6,6 @@ use std::path::Path;
 
 use api::wire::{EndedBecause, Machine};
 use node::{NodeError, Notes, Store};
-use types::time::unix_ms;
 use types::{MachineId, Reason};
 
 use super::{DirectoryRequest, Entry, reporter};
@@ -42,7 +41,7 @@ impl StopReport {
 
     /// Adds a machine of this node.
     pub fn add(&mut self, local: &LocalNode, id: MachineId, detail: String) {
-        let now = unix_ms(identity::clock::wall());
+        let now = identity::clock::now_ms();
         if let Some(mut entry) = reporter::entry(local, id, now) {
             entry.machine.ended = Some(EndedBecause { reason: Reason::NodeLost.code().to_owned(), detail, unix_ms: now });
             self.lost.push(entry);

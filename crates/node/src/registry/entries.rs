@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 use api::wire::{Egress, History, Inheritance, Lifecycle, Purpose, Terms};
+use identity::clock::unix_ms;
 use parking_lot::RwLock;
-use types::time::unix_ms;
 use types::{Digest, FullName, ImageId, MachineId, Name, Secret, Tenant};
 use uuid::Uuid;
 

@@ -30,7 +30,6 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use types::Backoff;
 use types::NodeId;
-use types::time::unix_ms;
 
 use copies::Copies;
 pub use copies::{CopiesRequest, NodeUsage};
@@ -209,7 +208,7 @@ impl Metering {
         let date = today();
         let written = days.read(date).and_then(|mut day| {
             merge(&mut day.tenants, unwritten.clone());
-            day.until_unix_ms = day.until_unix_ms.max(unix_ms(identity::clock::wall()));
+            day.until_unix_ms = day.until_unix_ms.max(identity::clock::now_ms());
             days.write(date, &day)
         });
         match written {
