@@ -133,7 +133,9 @@ async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<V
     let (report, skipped) = oneshot::channel();
     let mut chunks = upload::stream(move |body| {
         let mut builder = tar::Builder::new(body);
-        report.send(pack(&mut builder, source, name, true)?).unwrap_or_default();
+        let skipped = pack(&mut builder, source, name, true)?;
+        // The receiver is gone only if the copy has already failed.
+        let _ = report.send(skipped);
         builder.finish()
     });
     let packed = loop {

@@ -46,7 +46,7 @@ const SUBCOMMANDS: &[(&[&str], &str)] = &[
 const FLAGS: &[(&[&str], &str)] = &[
     (&["-i", "-t", "--rm", "--interactive", "--tty"], "`farfork run -it --rm TEMPLATE` opens a shell in a new machine"),
     (&["-d", "--detach"], "omit it: the machines keep running in the background"),
-    (&["-m"], "--ram sets the RAM"),
+    (&["-m", "--memory"], "--ram sets the RAM, and --memory-limit limits the host's memory that a machine uses"),
     (&["--cpus"], "--vcpus sets the number of CPUs, and --cpu-limit limits their time"),
     (&["--net"], "--network connects the machine, and takes no value; --join NETWORK joins a private network"),
     (
@@ -175,6 +175,7 @@ mod tests {
             ("stop a", "farfork pause"),
             ("--output json images", "template ls"),
             ("fork py -it", "run -it"),
+            ("fork py --memory 1GiB", "--ram sets"),
             ("fork py --network-alias db", "--join NETWORK"),
             ("branch a --join shop", "joins no private network"),
             ("logs --tail 5 a", "into `tail`"),

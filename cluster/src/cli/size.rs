@@ -127,7 +127,7 @@ pub enum SizeError {
 
 /// An invalid duration.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("{given:?} is not a valid duration; write 500ms, 30s, 2m or 1h30m, up to {most}")]
+#[error("{given:?} is not a valid duration; write whole numbers with units, such as 500ms, 30s, 2m or 1h30m, up to {most}")]
 pub struct DurationError {
     given: String,
     most: &'static str,

@@ -125,7 +125,7 @@ pub(crate) async fn save_response(guest: &mut Guest, request: &ToAgent, bytes_ma
     while let Some(piece) = next_piece(guest).await? {
         bytes += piece.len() as u64;
         if bytes > bytes_max {
-            let message = format!("the files, or their list, are larger than {} MiB", bytes_max >> 20);
+            let message = format!("the archive or file list is larger than {} MiB", bytes_max >> 20);
             return Err(Error::new(StatusCode::PAYLOAD_TOO_LARGE, message));
         }
         file.write_all(&piece).await?;

@@ -281,8 +281,7 @@ fn parse(der: &[u8]) -> Result<Peer, CertificateError> {
     let [GeneralName::URI(name)] = names else { return Err(CertificateError::NoNode) };
     let (node, role) = name.strip_prefix(SCHEME).and_then(|rest| rest.split_once("?role=")).ok_or(CertificateError::NoNode)?;
     let node = Uuid::try_parse(node).map_err(|_| CertificateError::NoNode)?;
-    let role = role.parse::<Role>().ok();
-    let role = role.ok_or(CertificateError::NoNode)?;
+    let role = role.parse::<Role>().map_err(|_| CertificateError::NoNode)?;
     let validity = certificate.validity();
     let named = certificate.subject().iter_common_name().next().and_then(|name| name.as_str().ok()).unwrap_or_default();
     Ok(Peer {

@@ -244,6 +244,7 @@ impl CapacityLease {
         inner.ahead_of(priority, taken())
     }
 
+    /// Counts a request as waiting until the result is dropped.
     fn enqueue(&self, room: Resources, priority: Priority) -> impl Drop {
         let urgent = if priority == Priority::Urgent { room } else { Resources::default() };
 

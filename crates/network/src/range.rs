@@ -107,11 +107,11 @@ mod tests {
     #[test]
     fn invalid_ranges_are_rejected() {
         for text in
-            ["", "10.90.0.0", "10.90.0.0/", "/16", "10.90.0/16", "::/16", "10.90.0.0/16/1", "10.90.0.0/x", "10.0.0.0/300"]
+            ["", "10.90.0.0", "10.90.0.0/", "/16", "10.90.0/16", "::/16", "10.90.0.0/16/1", "10.90.0.0/x", "10.0.0.0/33"]
         {
             assert!(matches!(text.parse::<GuestRange>(), Err(GuestRangeError::Malformed(_))), "{text}");
         }
-        for prefix in [0, 7, 31, 32, 33] {
+        for prefix in [0, 7, 31, 32] {
             assert_eq!(format!("10.0.0.0/{prefix}").parse::<GuestRange>(), Err(GuestRangeError::Prefix(prefix)));
         }
         let not_first = "10.90.0.4/16".parse::<GuestRange>().unwrap_err();

@@ -256,7 +256,7 @@ pub(super) mod tests {
         let facts: NodeFactsAnswer = serde_json::from_value(json!({
             "node": id(number), "name": "n", "version": "0", "uptime_ms": uptime_ms, "running": 12, "forks": done,
             "wire_bytes": done << 20, "served_bytes": 0, "host_images": {"arriving": 1, "settled": 2, "failed": 0},
-            "memory": {"total_bytes": 1, "available_bytes": 1}, "images": images,
+            "memory": {"total_bytes": 1, "available_bytes": 1}, "cores": 2, "busy_cpu_millis": 0, "images": images,
         }))
         .unwrap();
         (facts.node, facts)

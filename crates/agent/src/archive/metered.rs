@@ -22,7 +22,7 @@ impl<R: Read> Read for Metered<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.reader.read(buffer)?;
         let left = self.budget.get().checked_sub(count as u64);
-        self.budget.set(left.ok_or_else(|| io::Error::other("a file name or extended header is too long"))?);
+        self.budget.set(left.ok_or_else(|| io::Error::other("in the archive, a file name or header is too long"))?);
         Ok(count)
     }
 }

@@ -10,7 +10,7 @@ use super::record::Image;
 use super::template::template_for;
 use crate::engine::Engine;
 use crate::error::{Error, Result};
-use crate::guest::{self};
+use crate::guest;
 
 /// Lifetime of the fork of an image, in case this process is killed.
 const FORK_LIFETIME_MS: u64 = 7_200_000;
