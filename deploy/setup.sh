@@ -168,8 +168,9 @@ need_docker_clients() {
         fi
     fi
 
+    # The tests import few of these packages' modules, so Python compiles them on demand.
     # shellcheck disable=SC2086
-    need_python docker-python "tests of farfork docker" $DOCKER_PYTHON
+    need_python docker-python "tests of farfork docker" --no-compile $DOCKER_PYTHON
 }
 
 # conda-forge's build of Compose 5 reports the version "dev", which Inspect rejects. A wrapper puts the real one in its place.
@@ -289,7 +290,7 @@ for what in "$@"; do
         ;;
     sdks)
         need_package chromium-headless-shell chromium-headless-shell
-        need_new_python harbor "the tests with Harbor" "harbor[e2b]==$HARBOR_VERSION"
+        need_new_python harbor "the tests with Harbor" --no-compile "harbor[e2b]==$HARBOR_VERSION"
         need_docker_clients
         ;;
     inspect)
