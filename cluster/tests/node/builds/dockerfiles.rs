@@ -210,11 +210,13 @@ fn real_name_can_be_built_again_after_a_forced_build_was_cancelled() {
     let text = format!("FROM {}", images.push("1", "one", json!({})));
     let flags = ["--warm", "sleep 2", "--no-cache"];
     steps_run(&build(&node, "app", context.path(), &text, &flags));
-    let mut forced = build_command(&node, "app", context.path(), &text, &flags).stderr(Stdio::null()).spawn().unwrap();
     let stored = Stored::of(node.path());
     let first = stored.digest("app");
     let entries = || Vec::from_iter(stored.names().into_iter().filter(|name| name != "app"));
     let entry = entries().into_iter().find(|name| stored.digest(name) == first).unwrap();
+
+    // The forced build removes that entry, so it starts only now.
+    let mut forced = build_command(&node, "app", context.path(), &text, &flags).stderr(Stdio::null()).spawn().unwrap();
     eventually("the last entry is removed", || !entries().contains(&entry));
     forced.kill().unwrap();
     forced.wait().unwrap();
