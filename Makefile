@@ -318,9 +318,10 @@ verify: lint ## check format, lints, import rules, where unsafe is used, file le
 lint: lint-builds ## run clippy on the default build, on the client-only build, and then on all targets and features
 	@$(PROGRESS) clippy cargo clippy --workspace --all-targets --all-features -- --deny warnings
 
-# The builds that users get. The tests' own build has all targets and features, and is compiled by clippy.
+# The builds that users get. The tests' own build has all packages, targets and features, and is compiled by clippy.
+# With --workspace, the benchmarks and the chaos tests would turn on the feature `testing` of the product's crates.
 lint-builds: setup-build setup-lint
-	@$(PROGRESS) clippy cargo clippy --workspace -- --deny warnings
+	@$(PROGRESS) clippy cargo clippy --package farfork -- --deny warnings
 	@$(PROGRESS) clippy cargo clippy --package farfork --no-default-features -- --deny warnings
 
 fix: setup-build setup-lint ## format the code and apply clippy's fixes
