@@ -328,3 +328,25 @@ impl<S: AsyncRead> AgentReceiver<S> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_download_ends_only_with_done() {
+        let hello = FromAgent::Hello { version: VERSION, phase: crate::protocol::Phase::Running };
+
+        for (last, is_complete) in [(Some(FromAgent::Done), true), (Some(FromAgent::Overdue), false), (None, false)] {
+            let (near, mut far) = tokio::io::duplex(1024);
+            let mut guest = Guest::pipelined(near).await.unwrap();
+            for message in [hello.clone(), FromAgent::Data(vec![7])].into_iter().chain(last) {
+                far.write_all(&encode(&message).unwrap()).await.unwrap();
+            }
+            drop(far);
+
+            assert_eq!(guest.receiver.next_piece().await.unwrap(), Some(vec![7]));
+            assert_eq!(guest.receiver.next_piece().await.ok(), is_complete.then_some(None));
+        }
+    }
+}
