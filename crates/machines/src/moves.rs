@@ -38,7 +38,7 @@ use storage::paused::CANDIDATES_MAX;
 use storage::volumes::Volumes;
 use tokio::sync::Notify;
 use tokio::time::Instant;
-use types::time::us;
+use types::time::microseconds;
 use types::{Guard, MachineId, NodeId, Reason};
 use uuid::Uuid;
 
@@ -324,7 +324,7 @@ impl Moves {
         let began = Instant::now();
         let mut offers = Vec::new();
         let sent = self.send(&state, &machines, to, &mut offers).await;
-        let pause_us = us(began.elapsed());
+        let pause_us = microseconds(began.elapsed());
 
         let mut is_lost = false;
         if let Err(error) = sent {

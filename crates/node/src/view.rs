@@ -6,7 +6,7 @@ use api::wire::{
     Residency, State, StepTook, TaskOf, Template,
 };
 use identity::clock::unix_ms;
-use types::time::us;
+use types::time::microseconds;
 use types::{Digest, ImageId};
 
 use crate::engine;
@@ -25,8 +25,8 @@ pub fn fork_answer(service: &Service, report: ForkReport) -> ForkAnswer {
         freeze: report.freeze,
         children: report.children,
         failures: report.failures.iter().map(|(id, error)| failure(id.to_string(), error)).collect(),
-        wall_us: us(report.began.elapsed()),
-        image_us: Some(us(report.image_after)),
+        wall_us: microseconds(report.began.elapsed()),
+        image_us: Some(microseconds(report.image_after)),
     }
 }
 
@@ -61,7 +61,7 @@ pub fn machine(
         settled_percent: if ended.is_some() { None } else { settled_percent(machine.image) },
         ended,
         created_unix_ms: unix_ms(machine.created),
-        first_us: us(machine.forked.times.first),
+        first_us: microseconds(machine.forked.times.first),
         stages_us: machine.forked.stages_us(),
         had_shell: machine.forked.times.had_shell,
         verified_pages: machine.verified_pages,
@@ -141,7 +141,7 @@ pub fn template(view: &TemplateView) -> Template {
         file_bytes: view.file_bytes,
         node: None,
         damage: None,
-        building: view.building.map(|now| BuildingNow { stage: now.stage, for_us: us(now.since.elapsed()) }),
+        building: view.building.map(|now| BuildingNow { stage: now.stage, for_us: microseconds(now.since.elapsed()) }),
         built: times.to_vec(),
     }
 }
@@ -158,7 +158,7 @@ pub fn ready(of: &Readiness) -> Ready {
         },
     };
     Ready {
-        after_us: us(of.after),
+        after_us: microseconds(of.after),
         was_gated: of.was_gated,
         hostname: of.hostname.clone(),
         address: of.link.map(|link| link.address().to_string()),
@@ -173,7 +173,7 @@ pub fn residency(of: &engine::Residency) -> Residency {
     Residency {
         settled_percent: of.settled_percent(),
         is_settled: of.is_settled,
-        settled_after_us: of.settled_after.map(us),
+        settled_after_us: of.settled_after.map(microseconds),
         data_bytes: of.data_bytes,
         resident_bytes: of.resident_bytes,
         remote_bytes: of.data_bytes.saturating_sub(of.resident_bytes),

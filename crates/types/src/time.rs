@@ -10,6 +10,6 @@ pub fn milliseconds(duration: Duration) -> u64 {
 
 /// Converts a duration to whole microseconds.
 #[must_use]
-pub fn us(duration: Duration) -> u64 {
+pub fn microseconds(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }

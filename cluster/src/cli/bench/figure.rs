@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde::Serialize;
-use types::time::us;
+use types::time::microseconds;
 
 use super::samples::{Bar, Samples, ratio};
 use super::setup::Host;
@@ -149,7 +149,7 @@ impl Trips {
             of.restore,
             of.run,
             ready_us,
-            us(took).saturating_sub(known_us),
+            microseconds(took).saturating_sub(known_us),
         ];
         self.stages.iter_mut().zip(stages).for_each(|(all, one)| all.push(one));
         self.wholes.push(took);

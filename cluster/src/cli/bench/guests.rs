@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use agent::protocol::{Exec, Exit, FromAgent};
-use types::time::us;
+use types::time::microseconds;
 
 use super::error::BenchError;
 use super::forks::fork_request;
@@ -100,7 +100,7 @@ pub(super) async fn jobs(session: &mut Session<'_>, template: &str, tasks: u32, 
             // image.
             cpu_millis: Some(1),
             retries: 0,
-            deadline_ms: Some(us(scale.job_deadline) / 1_000),
+            deadline_ms: Some(microseconds(scale.job_deadline) / 1_000),
             ..JobRequest::new(template.to_owned(), Inputs::Count(tasks), Work::Exec(vec![PROGRAM.to_owned()]))
         };
         session.own_jobs();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde::Serialize;
-use types::time::us;
+use types::time::microseconds;
 
 use crate::cli::progress::percentile;
 
@@ -24,7 +24,7 @@ pub(super) struct Bar {
 
 impl Samples {
     pub(super) fn of(times: &[Duration]) -> Self {
-        Self::from_us(times.iter().map(|time| us(*time)).collect())
+        Self::from_us(times.iter().map(|time| microseconds(*time)).collect())
     }
 
     pub(super) fn from_us(mut times_us: Vec<u64>) -> Self {
@@ -70,7 +70,7 @@ fn bounds(time_us: u64) -> (u64, u64) {
 
 /// Returns how many consecutive operations of `each_us` microseconds fit into `time`.
 pub(super) fn fits(time: Duration, each_us: u64) -> u64 {
-    us(time) / each_us.max(1)
+    microseconds(time) / each_us.max(1)
 }
 
 /// Returns the ratio of a time to its control, or `None` if the control is zero.

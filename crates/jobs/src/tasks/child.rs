@@ -84,7 +84,7 @@ impl Tasks {
             from: Some(from),
             first_us: Some(child.first_us),
             ready_us: child.ready_us,
-            done_us: Some(types::time::us(ended_after)),
+            done_us: Some(types::time::microseconds(ended_after)),
             printed,
             value,
             files_bytes: files.len() as u64,

@@ -19,7 +19,7 @@ use node::peers::{HOLDERS_MAX, PeerError};
 use node::service::Offer;
 use node::view::image;
 use tokio::time::Instant;
-use types::time::us;
+use types::time::microseconds;
 use types::volume::Mode;
 use types::{Digest, NodeId};
 
@@ -356,7 +356,7 @@ impl Forks {
                 // Clients remove the image on both nodes by this digest, and both know it by a provisional one too.
                 let mut image = image(&offer.view);
                 image.digest = Some(offer.digest.to_string());
-                Ok(ForkAnswer { image, freeze: offer.freeze, wall_us: us(offer.began.elapsed()), ..answer })
+                Ok(ForkAnswer { image, freeze: offer.freeze, wall_us: microseconds(offer.began.elapsed()), ..answer })
             }
             // The other node did not respond, so it may have started children. Keep the image, which those children would need.
             Err(
@@ -402,7 +402,7 @@ fn merge(state: &State, parts: Vec<Part>, unplaced: Option<Failure>, began: Inst
         let first = failures.into_iter().next().expect("a fork has at least one part");
         return Err(OperationError::Elsewhere(Box::new(first)));
     };
-    Ok(ForkAnswer { failures, wall_us: us(began.elapsed()), ..whole })
+    Ok(ForkAnswer { failures, wall_us: microseconds(began.elapsed()), ..whole })
 }
 
 /// Whether a fork failed because no node has the image in memory, even if the cluster's state still lists holders.

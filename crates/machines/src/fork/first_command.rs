@@ -10,7 +10,7 @@ use api::wire::{Child, ExecAnswer, ExecRequest, ForkAnswer, ForkRequest};
 use membership::OperationError;
 use node::service::remote_fork_timeout;
 use tokio::time::Instant;
-use types::time::us;
+use types::time::microseconds;
 use types::{MachineId, Secret};
 
 use super::Forks;
@@ -115,7 +115,7 @@ impl Forks {
             }
         });
         futures_util::future::join_all(runs).await;
-        ForkAnswer { wall_us: answer.wall_us + us(began.elapsed()), ..answer }
+        ForkAnswer { wall_us: answer.wall_us + microseconds(began.elapsed()), ..answer }
     }
 
     async fn run_in(&self, id: MachineId, exec: &ExecRequest) -> Result<ExecAnswer, OperationError> {

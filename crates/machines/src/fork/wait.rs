@@ -9,7 +9,7 @@ use membership::{ClusterError, OperationError, REQUEST_TIMEOUT, peers};
 use tokio::time::Instant;
 use types::Backoff;
 use types::Tenant;
-use types::time::us;
+use types::time::microseconds;
 
 use super::Forks;
 
@@ -66,7 +66,7 @@ impl Forks {
                         !answer.failures.is_empty() && answer.failures.iter().all(|failure| is_lack_of_room(&failure.code));
                     if let Some(earlier) = whole.take() {
                         answer.children.splice(..0, earlier.children);
-                        answer.wall_us = us(began.elapsed());
+                        answer.wall_us = microseconds(began.elapsed());
                     }
                     (Ok(answer), lacks_room && is_repeatable && request.count > 0)
                 }

@@ -23,7 +23,7 @@ use node::service::{Capture, ForkSpec, Offer, remote_fork_timeout};
 use node::{MachineGuard, NodeError, Service};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-use types::time::us;
+use types::time::microseconds;
 use types::{Guard, ImageId, MachineId, NodeId, Tenant};
 
 use super::blueprint::{Blueprint, check_networks_stay_apart};
@@ -110,7 +110,7 @@ impl Copies {
             }
             started
         });
-        Ok(CopiesAnswer { copies: copies.await?, wall_us: us(began.elapsed()) })
+        Ok(CopiesAnswer { copies: copies.await?, wall_us: microseconds(began.elapsed()) })
     }
 
     /// Starts copies for another node.

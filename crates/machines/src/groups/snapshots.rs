@@ -26,7 +26,7 @@ use storage::paused::CANDIDATES_MAX;
 use storage::templates::Templates;
 use tenants::quotas::Quotas;
 use tokio::time::Instant;
-use types::time::us;
+use types::time::microseconds;
 use types::{FullName, Name, NodeId, Secret};
 
 use super::blueprint::Blueprint;
@@ -286,7 +286,7 @@ impl GroupSnapshots {
             let remedy = "start a node with --guest-router, or uncordon or undrain one";
             Err(failure.unwrap_or_else(|| OperationError::new(ErrorCode::NoPlace, "no open node has a guest network", remedy)))
         });
-        Ok(CopiesAnswer { copies: copies.await?, wall_us: us(began.elapsed()) })
+        Ok(CopiesAnswer { copies: copies.await?, wall_us: microseconds(began.elapsed()) })
     }
 
     /// Waits a while for templates that no node has loaded yet.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use api::wire::{Source, Stages};
-use types::time::us;
+use types::time::microseconds;
 use types::{CpuProfile, Digest, ImageId, MachineId, Tenant};
 use vm::pool::ForkTimes;
 use vm::{Class, Ended};
@@ -51,7 +51,14 @@ impl Forked {
     /// Returns the durations of the stages as the API reports them.
     pub(crate) fn stages_us(&self) -> Stages {
         let ForkTimes { shell, send, map, restore, run, first_exit_seen, .. } = self.times;
-        Stages { shell: us(shell), send: us(send), map: us(map), restore: us(restore), run: us(run), first_exit_seen }
+        Stages {
+            shell: microseconds(shell),
+            send: microseconds(send),
+            map: microseconds(map),
+            restore: microseconds(restore),
+            run: microseconds(run),
+            first_exit_seen,
+        }
     }
 }
 

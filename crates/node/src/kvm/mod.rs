@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 
 use network::{GuestNetwork, Link, Plug};
 use parking_lot::{Mutex, MutexGuard};
-use types::time::us;
+use types::time::microseconds;
 use types::{CpuProfile, ImageId, MachineId, NodeId, PageIndex, Tenant};
 use vm::class::Devices;
 use vm::image::Image;
@@ -324,8 +324,8 @@ impl Machines for KvmEngine {
         let facts = self.keep(known)?;
         let report = frozen.report;
         let freeze = Freeze {
-            stall_us: us(report.stall),
-            copy_us: us(report.copy),
+            stall_us: microseconds(report.stall),
+            copy_us: microseconds(report.copy),
             dirty_pages: report.dirty_pages,
             copied_extents: report.copied_extents,
         };
@@ -388,7 +388,7 @@ impl Machines for KvmEngine {
             private_bytes,
             page_table_bytes,
             paged_out_bytes: jailed.paged_out_bytes(),
-            cpu_us: us(cpu),
+            cpu_us: microseconds(cpu),
             faults: jailed.faults(),
         })
     }

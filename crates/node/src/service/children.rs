@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use api::wire::Child;
 use parking_lot::Mutex;
 use types::MachineId;
-use types::time::us;
+use types::time::microseconds;
 use vm::class::Devices;
 
 use super::fork::{ForkFrom, ForkSpec};
@@ -416,11 +416,11 @@ fn describe_child(machine: &Machine, warnings: Vec<String>) -> Child {
     Child {
         id: forked.id,
         name: None,
-        first_us: us(forked.times.first),
+        first_us: microseconds(forked.times.first),
         stages_us: forked.stages_us(),
         had_shell: forked.times.had_shell,
         verified_pages: *verified_pages,
-        ready_us: readiness.as_ref().map(|readiness| us(readiness.after)),
+        ready_us: readiness.as_ref().map(|readiness| microseconds(readiness.after)),
         address: readiness.as_ref().and_then(|readiness| readiness.link).map(|link| link.address().to_string()),
         private_address: machine.private_address.map(|address| address.to_string()),
         published: published.iter().map(Published::view).collect(),

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use api::wire::StageTook;
 use types::FullName;
-use types::time::us;
+use types::time::microseconds;
 
 use super::images::{Building, ImageView, Images, log_progress};
 use crate::engine::named::Archive;
@@ -48,7 +48,7 @@ impl Images {
             self.builds.lock().remove(name);
         });
         let mut times = Vec::new();
-        let took = |building: Building| StageTook { stage: building.stage, took_us: us(building.since.elapsed()) };
+        let took = |building: Building| StageTook { stage: building.stage, took_us: microseconds(building.since.elapsed()) };
         let mut begin = |stage: Stage| {
             tracing::info!(template = %name, ?stage, "building template");
             let building = Building { stage, since: Instant::now() };
