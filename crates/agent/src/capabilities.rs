@@ -41,6 +41,16 @@ pub struct Capabilities {
     pub hot_volumes: bool,
     /// Containers with their own PID namespace, restarts and health checks.
     pub containers: bool,
+    /// One connection that carries all TCP connections to the guest's ports.
+    pub tunnel: bool,
+    /// Diffs, merges and archives that have every change, or report what they lack.
+    pub complete_copies: bool,
+    /// Docker's options that confine a container.
+    pub confinement: bool,
+    /// Kept output of named programs, and a restart of the template's commands with a fork's variables.
+    pub program_inputs: bool,
+    /// Search domains for DNS.
+    pub search_domains: bool,
 }
 
 impl Capabilities {
@@ -65,6 +75,11 @@ impl Capabilities {
             control: revision >= 11,
             hot_volumes: revision >= 12,
             containers: revision >= 12,
+            tunnel: revision >= 13,
+            complete_copies: revision >= 13,
+            confinement: revision >= 13,
+            program_inputs: revision >= 13,
+            search_domains: revision >= 13,
         }
     }
 }

@@ -36,7 +36,7 @@ pub const GROW_ROOT: &str = "FARFORK_GROW_ROOT";
 pub const VERSION: u16 = 1;
 /// The protocol revision that this build supports. Each revision adds messages without changing [`VERSION`];
 /// [`Capabilities`](crate::Capabilities) lists them.
-pub const REVISION: u16 = 12;
+pub const REVISION: u16 = 13;
 /// Maximum size of a frame's body, in bytes.
 pub const FRAME_MAX: usize = 64 << 10;
 /// Maximum bytes of stream data (output or file content) in one frame.
