@@ -117,7 +117,7 @@ async fn supervise(command: &[OsString], variables: &[(&str, String)]) -> Result
         }
     };
     let Some((program, arguments)) = command.split_first() else {
-        raise_file_limit();
+        super::forward::raise_file_limit();
         let quoted = |value: &str| shlex::try_quote(value).map_or_else(|_| value.to_owned(), Into::into);
         let lines: Vec<String> = variables.iter().map(|(name, value)| format!("export {name}={}\n", quoted(value))).collect();
         print(lines.concat().as_bytes())?;
@@ -133,7 +133,7 @@ async fn supervise(command: &[OsString], variables: &[(&str, String)]) -> Result
             return Ok(ExitCode::from(if error.kind() == ErrorKind::NotFound { 127 } else { 126 }));
         }
     };
-    raise_file_limit();
+    super::forward::raise_file_limit();
     let pid = Pid::from_child(&child);
     let mut exit = tokio::task::spawn_blocking(move || child.wait());
     let status = loop {
@@ -151,10 +151,4 @@ async fn supervise(command: &[OsString], variables: &[(&str, String)]) -> Result
 
 fn is_in_foreground() -> bool {
     fs::File::open("/dev/tty").is_ok_and(|terminal| rustix::termios::tcgetpgrp(terminal) == Ok(rustix::process::getpgrp()))
-}
-
-/// Each container takes several connections. If the limit cannot be raised, requests report that they have run out.
-fn raise_file_limit() {
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: maximum.or(Some(10_240)), maximum }).unwrap_or_default();
 }

@@ -3,7 +3,11 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::ExitCode;
 use std::str::FromStr;
+use std::sync::Arc;
 
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use agent::tunnel::Reach;
+use agent::client::ports;
 use clap::Args;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -54,47 +58,41 @@ impl FromStr for Ports {
 pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<ExitCode, CliError> {
     let Arguments { id, ports } = arguments;
     guest::connect(id, context).await?.check_revision("cannot forward ports").await?;
-    let mut listeners = Vec::new();
-    for ports in ports {
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, ports.local));
-        let listener = TcpListener::bind(address).await.map_err(|error| CliError::Usage {
+    raise_file_limit();
+
+    let client = context.client.clone();
+    let id = id.clone();
+    let guest = ports::Ports::new(Reach::All, move || {
+        let client = client.clone();
+        let id = id.clone();
+        async move { Ok::<_, CliError>(client.agent(&id).await?) }
+    });
+
+    let mut serving = Vec::new();
+    for Ports { local, there } in ports.iter().copied() {
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, local));
+        let listener = ports::listen(address).map_err(|error| CliError::Usage {
             message: format!("cannot listen on {address}: {error}"),
-            remedy: format!("choose another local port, for example 0:{}", ports.there),
+            remedy: format!("choose another local port, for example 0:{there}"),
         })?;
+
         let address = listener.local_addr().map_err(CliError::Runtime)?;
-        print(format!("{address} is port {} of the machine\n", ports.there).as_bytes())?;
-        listeners.push((listener, ports.there));
+        print(format!("{address} is port {there} of the machine\n").as_bytes())?;
+        serving.push(Arc::clone(&guest).serve(listener, there, report));
     }
-    let serving = listeners.iter().map(|(listener, port)| serve(listener, id, *port, context));
+
     futures_util::future::join_all(serving).await;
     Ok(ExitCode::SUCCESS)
 }
 
-async fn serve(listener: &TcpListener, id: &str, port: u16, context: &Context) {
-    let mut connections = FuturesUnordered::new();
-    loop {
-        tokio::select! {
-            accepted = listener.accept() => match accepted {
-                Ok((stream, _)) => connections.push(forward(stream, id, port, context)),
-                // `accept` probably failed for lack of file descriptors. Wait briefly, since some are freed as other
-                // connections close.
-                Err(_) => tokio::time::sleep(std::time::Duration::from_millis(50)).await,
-            },
-            Some(passed) = connections.next() => {
-                if let Err(error) = passed {
-                    stderr_line!("{}", printable(&format!("error: {error}")));
-                }
-            }
-        }
-    }
+fn report(error: CliError) {
+    stderr_line!("{}", printable(&format!("error: {error}")));
 }
 
-async fn forward(mut here: TcpStream, id: &str, port: u16, context: &Context) -> Result<(), CliError> {
-    here.set_nodelay(true).unwrap_or_default();
-    let mut there = guest::connect(id, context).await?.dial(port).await?;
-    // Either side may disconnect at any time, which is not an error.
-    tokio::io::copy_bidirectional(&mut here, &mut there).await.map(drop).unwrap_or_default();
-    Ok(())
+/// Each connection takes a file descriptor. If the limit cannot be raised, fewer are served at once.
+pub(super) fn raise_file_limit() {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum.or(Some(10_240)), maximum });
 }
 
 #[cfg(test)]

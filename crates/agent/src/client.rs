@@ -12,6 +12,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, Wr
 mod evaluate;
 pub mod files;
 pub mod old_agents;
+pub mod ports;
 
 pub use evaluate::Evaluated;
 
@@ -98,12 +99,9 @@ pub struct AgentReceiver<S> {
 pub struct AgentSender<S>(WriteHalf<S>);
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Guest<S> {
-    /// Connects to a TCP port of the guest and returns the stream.
-    ///
-    /// # Errors
-    /// [`GuestError`] if nothing listens on the port or the connection to the agent fails.
-    pub async fn dial(mut self, port: u16) -> Result<S, GuestError> {
-        match self.round_trip(&ToAgent::Dial { port }).await? {
+    /// Sends a request after which the connection carries another protocol, and returns the stream.
+    async fn hand_over(mut self, request: &ToAgent) -> Result<S, GuestError> {
+        match self.round_trip(request).await? {
             FromAgent::Done => Ok(self.receiver.stream.unsplit(self.sender.0)),
             _ => Err(GuestError::Unexpected),
         }

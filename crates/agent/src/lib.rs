@@ -9,6 +9,7 @@
 //! | [`interface`] | network interface configuration, in the guest and on the host |
 //! | [`protocol`] | the vsock protocol between host and agent |
 //! | [`sandbox`] | message payloads for spawned programs and file operations |
+//! | `tunnel` | TCP connections to the guest's ports (feature `tunnel`) |
 //! | `guest` | the agent itself: PID 1, sessions, and the steps after a fork (feature `guest`) |
 //! | `trees` | diffs and merges of file trees (feature `guest`) |
 #![deny(unsafe_code)]
@@ -24,6 +25,8 @@ pub mod compare;
 pub mod interface;
 pub mod protocol;
 pub mod sandbox;
+#[cfg(feature = "tunnel")]
+pub mod tunnel;
 
 #[cfg(feature = "guest")]
 pub mod guest;

@@ -141,8 +141,8 @@ pub enum ToAgent {
         /// The input, resize or signal to deliver to the program.
         what: ProgramAction,
     },
-    /// Connects to a port of the guest: on its loopback interface, or else at its own address. After [`FromAgent::Done`], this
-    /// connection is a tunnel to the port.
+    /// Connects to a port of the guest. After [`FromAgent::Done`], this connection carries the bytes. Only agents without
+    /// [`ToAgent::Tunnel`] support it.
     Dial {
         /// TCP port to connect to in the guest.
         port: u16,
@@ -237,6 +237,8 @@ pub enum ToAgent {
     /// Like [`ToAgent::FreezeVolumes`], but the writes continue when this connection closes, which it does in a child too.
     /// Response: [`FromAgent::Done`].
     HoldVolumes,
+    /// Turns this connection into a tunnel to the guest's ports, after [`FromAgent::Done`].
+    Tunnel,
 }
 
 /// The name of a connection. The host chooses it, because a rollback would make the guest repeat its names.

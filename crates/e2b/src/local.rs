@@ -4,6 +4,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use types::NodeId;
+use node::peers::Stream;
+use agent::tunnel::Reach;
+use agent::client::ports::Ports;
 use agent::client::GuestError;
 use agent::protocol::{Exec, FromAgent, ToAgent};
 use agent::sandbox::{Entry, FileOperation, VARIABLES};
@@ -17,11 +21,9 @@ use types::MachineId;
 use crate::sandbox::Sandbox;
 use crate::{Gateway, Refusal};
 
-/// Limits that divide up the 64 streams to a machine's agent: for long-lived connections, for port connections (which also
-/// count as long-lived), and for short requests. Short requests have their own limit, so that a request to kill a program
-/// always gets a stream.
-const LONG_LIVED_MAX: usize = 44;
-const PORT_STREAMS_MAX: usize = 32;
+/// Limits on a sandbox's streams to its agent, of which a machine has 512: for long-lived requests, and for short ones. Those have
+/// their own limit, so that a request to kill a program always gets a stream.
+const LONG_LIVED_MAX: usize = 256;
 const SHORT_LIVED_MAX: usize = 8;
 /// Maximum time to wait for one of the machine's agent streams to become free.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(30);
@@ -35,8 +37,8 @@ pub(crate) type SandboxStates = Mutex<HashMap<MachineId, Arc<SandboxState>>>;
 /// State of a sandbox that is kept between requests.
 pub(crate) struct SandboxState {
     long_lived: Arc<Semaphore>,
-    port_streams: Arc<Semaphore>,
     short_lived: Arc<Semaphore>,
+    pub(crate) ports: Arc<Ports<Refusal>>,
     /// Set once the sandbox's agent is known to support the protocol revision that the gateway needs.
     checked: OnceCell<()>,
     pub(crate) watchers: Mutex<HashMap<String, Arc<tokio::sync::Mutex<Connection>>>>,
@@ -67,10 +69,14 @@ impl LocalSandbox {
 
     pub(crate) fn of(gateway: &Arc<Gateway>, sandbox: Sandbox) -> Self {
         let open = || {
-            tokio::spawn(remove_state_on_exit(gateway.clone(), sandbox.record.id));
+            let id = sandbox.record.id;
+let node = sandbox.node;
+let shared = Arc::clone(gateway);
+tokio::spawn(remove_state_on_exit(gateway.clone(), id));
+
             Arc::new(SandboxState {
                 long_lived: Arc::new(Semaphore::new(LONG_LIVED_MAX)),
-                port_streams: Arc::new(Semaphore::new(PORT_STREAMS_MAX)),
+                ports: Ports::new(Reach::All, move || agent_stream(Arc::clone(&shared), node, id)),
                 short_lived: Arc::new(Semaphore::new(SHORT_LIVED_MAX)),
                 checked: OnceCell::new(),
                 watchers: Mutex::default(),
@@ -91,17 +97,10 @@ impl LocalSandbox {
         self.connection(&self.state.short_lived).await
     }
 
-    /// Takes a permit for a long-lived connection to a port. Port connections have a lower limit, since ports may be public.
-    pub(crate) async fn port_permit(&self) -> Result<OwnedSemaphorePermit, Refusal> {
-        share(&self.state.port_streams).await
-    }
-
     async fn connection(&self, of: &Arc<Semaphore>) -> Result<Connection, Refusal> {
         let share = share(of).await?;
-        let stream =
-            self.gateway.services.locator.agent(self.sandbox.node.ok_or_else(Refusal::gone)?, self.sandbox.record.id).await;
-        let gone = |refusal: Refusal| if refusal.status == StatusCode::NOT_FOUND { Refusal::gone() } else { refusal };
-        let mut guest = Agent::handshake(stream.map_err(|error| gone(error.into()))?).await?;
+        let stream = agent_stream(Arc::clone(&self.gateway), self.sandbox.node, self.sandbox.record.id).await?;
+        let mut guest = Agent::handshake(stream).await?;
         self.state.checked.get_or_try_init(|| check_revision(&mut guest)).await?;
         Ok(Connection(guest, share))
     }
@@ -123,11 +122,16 @@ impl LocalSandbox {
     }
 }
 
+async fn agent_stream(gateway: Arc<Gateway>, node: Option<NodeId>, id: MachineId) -> Result<Box<dyn Stream>, Refusal> {
+    let stream = gateway.services.locator.agent(node.ok_or_else(Refusal::gone)?, id).await.map_err(Refusal::from);
+    stream.map_err(|refusal| if refusal.status == StatusCode::NOT_FOUND { Refusal::gone() } else { refusal })
+}
+
 async fn share(of: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Refusal> {
     let share = tokio::time::timeout(STREAM_TIMEOUT, Arc::clone(of).acquire_owned()).await;
     share.ok().and_then(Result::ok).ok_or_else(|| {
         let message =
-            format!("too many open streams: a sandbox allows {LONG_LIVED_MAX}, {PORT_STREAMS_MAX} of them to its ports");
+            format!("too many open streams: a sandbox allows {LONG_LIVED_MAX} commands, watchers and transfers at once");
         Refusal::new(StatusCode::TOO_MANY_REQUESTS, message)
     })
 }

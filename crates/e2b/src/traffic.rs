@@ -160,14 +160,7 @@ fn check_token(sandbox: &Sandbox, port: u16, request: &Request) -> Result<(), Re
 /// Proxies a request to a server in the guest, including upgrades such as WebSockets.
 async fn tunnel(local: &LocalSandbox, port: u16, mut request: Request) -> Result<Response, Refusal> {
     let closed = || Refusal::new(StatusCode::BAD_GATEWAY, "The sandbox is running but port is not open");
-    let port_permit = if port == INTERPRETER { None } else { Some(local.port_permit().await?) };
-    let Connection(guest, share) = local.long_lived().await?;
-    let stream =
-        guest.dial(port).await.map_err(|error| Some(Refusal::from(error)).filter(Refusal::is_gone).unwrap_or_else(closed))?;
-    // The stream owns the permits, since it outlives this function after an upgrade.
-    let stream = InspectReader::new(stream, move |_| {
-        let _held = (&share, &port_permit);
-    });
+    let stream = local.state.ports.connect(port).await.map_err(|refusal| if refusal.is_gone() { refusal } else { closed() })?;
     let origin = request.extensions_mut().remove::<Origin>().expect("`dispatch` adds the origin to each request");
     let upgrade = request.extensions_mut().remove::<OnUpgrade>();
     let masked = local.sandbox.settings.host.as_ref().map(|host| host.replace("${PORT}", &port.to_string()));

@@ -1,6 +1,7 @@
 //! Bodies of the fuzz targets in `fuzz/`, which the tests also run on their corpora. They cover the parsers of untrusted input
 //! in this crate and assert invariants on accepted input.
 
+use agent::tunnel::Frame;
 use agent::protocol::{Exit, Failed, FromAgent, Outcome, Phase, Step, encode, receive};
 pub use network::fuzzing::{dns, firewall};
 
@@ -23,12 +24,18 @@ pub fn about(bytes: &[u8]) {
     }
 }
 
-/// Fuzzes a sequence of frames from a guest agent.
+/// Fuzzes a sequence of frames from a guest agent, as responses and as the frames of a tunnel.
 pub fn from_agent(bytes: &[u8]) {
     let mut rest = bytes;
     while let Ok(message) = receive::<FromAgent>(&mut rest) {
         let again = encode(&message).expect("a decoded message fits into a frame");
         assert_eq!(receive::<FromAgent>(&mut &again[..]).expect("a whole frame"), message);
+    }
+
+    let mut rest = bytes;
+    while let Ok(frame) = receive::<Frame>(&mut rest) {
+        let again = encode(&frame).expect("a decoded frame fits into a frame");
+        assert_eq!(receive::<Frame>(&mut &again[..]).expect("a whole frame"), frame);
     }
 }
 

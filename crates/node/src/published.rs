@@ -5,21 +5,19 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::str::FromStr;
 use std::sync::Arc;
-use std::time::Duration;
 
+use agent::client::ports;
+use agent::tunnel::Reach;
 use api::wire::PublishedPort;
-use tokio::net::{TcpListener, TcpStream, UnixStream};
-use tokio::task::JoinSet;
+use tokio::net::UnixStream;
 use tokio_util::task::AbortOnDropHandle;
 use types::MachineId;
 
 use crate::engine::Engine;
 use crate::error::NodeError;
-use agent::client::Guest;
 
-/// Maximum number of concurrent connections to all published ports of a machine; further connections wait. It is below the
-/// agent's limit of 64 streams, to leave some for `exec`.
-const CONNECTIONS_MAX: usize = 48;
+/// Any reason why a connection to a published port has failed. It is only logged.
+type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 /// A port to publish, as `[ADDRESS:]HOST_PORT:PORT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,21 +47,20 @@ impl FromStr for Ports {
 }
 
 impl Published {
-    /// Starts listening on one of a machine's `port_count` ports. Must be called within a Tokio runtime.
-    pub(crate) fn open(
-        ports: Ports,
-        port_count: usize,
-        engine: Arc<dyn Engine>,
-        machine: MachineId,
-    ) -> Result<Self, NodeError> {
-        let bind = || -> io::Result<_> {
-            let listener = std::net::TcpListener::bind(ports.host)?;
-            listener.set_nonblocking(true)?;
-            Ok((listener.local_addr()?, TcpListener::from_std(listener)?))
-        };
+    /// Starts listening on all published ports of a machine. Must be called within a Tokio runtime, unless there are none.
+    pub(crate) fn open_all(all: &[Ports], engine: &Arc<dyn Engine>, machine: MachineId) -> Result<Arc<[Self]>, NodeError> {
+        let engine = Arc::clone(engine);
+        let guest = ports::Ports::new(Reach::All, move || connect(Arc::clone(&engine), machine));
+        all.iter().map(|ports| Self::open(*ports, &guest)).collect()
+    }
+
+    fn open(ports: Ports, guest: &Arc<ports::Ports<Failure>>) -> Result<Self, NodeError> {
         let failed = |error: io::Error| NodeError::Publish { given: ports.host.to_string(), why: error.to_string() };
-        let (host, listener) = bind().map_err(failed)?;
-        let task = tokio::spawn(listen(listener, engine, machine, ports.guest, CONNECTIONS_MAX / port_count));
+        let listener = ports::listen(ports.host).map_err(failed)?;
+        let host = listener.local_addr().map_err(failed)?;
+
+        let report = |error: Failure| tracing::debug!(%error, "connection to a published port failed");
+        let task = tokio::spawn(Arc::clone(guest).serve(listener, ports.guest, report));
         Ok(Self { ports: Ports { host, ..ports }, _task: AbortOnDropHandle::new(task) })
     }
 
@@ -80,31 +77,10 @@ impl Published {
     }
 }
 
-async fn listen(listener: TcpListener, engine: Arc<dyn Engine>, machine: MachineId, port: u16, at_once: usize) {
-    let mut connections = JoinSet::new();
-    loop {
-        tokio::select! {
-            accepted = listener.accept(), if connections.len() < at_once => match accepted {
-                Ok((stream, _)) => drop(connections.spawn(forward(stream, Arc::clone(&engine), machine, port))),
-                // Most likely out of file descriptors; wait for connections to close.
-                Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
-            },
-            Some(passed) = connections.join_next() => {
-                if let Ok(Err(error)) = passed {
-                    tracing::debug!(%machine, port, %error, "connection to a published port failed");
-                }
-            }
-        }
-    }
-}
-
-async fn forward(mut client: TcpStream, engine: Arc<dyn Engine>, machine: MachineId, port: u16) -> io::Result<()> {
-    client.set_nodelay(true)?;
-    let stream = tokio::task::spawn_blocking(move || engine.connect(machine)).await?.map_err(io::Error::other)?;
+async fn connect(engine: Arc<dyn Engine>, machine: MachineId) -> Result<UnixStream, Failure> {
+    let stream = tokio::task::spawn_blocking(move || engine.connect(machine)).await??;
     stream.set_nonblocking(true)?;
-    let guest = Guest::handshake(UnixStream::from_std(stream)?).await.map_err(io::Error::other)?;
-    let mut server = guest.dial(port).await.map_err(io::Error::other)?;
-    tokio::io::copy_bidirectional(&mut client, &mut server).await.map(drop)
+    Ok(UnixStream::from_std(stream)?)
 }
 
 #[cfg(test)]

@@ -6,6 +6,9 @@ use super::{Guest, GuestError};
 use crate::protocol::{FromAgent, ToAgent};
 use crate::sandbox::{Entry, FileOperation, FileOrder};
 
+/// Maximum number of connections that [`dial`] may have open for one user of a machine's ports. Each takes a stream and two of the
+/// agent's threads.
+pub(super) const DIALS_MAX: usize = 128;
 /// The bits of a Linux file mode that give the type, and their value for a symbolic link.
 const TYPE_MASK: u32 = 0o170_000;
 const SYMLINK: u32 = 0o120_000;
@@ -46,6 +49,12 @@ pub async fn keeping_owner<S: AsyncRead + AsyncWrite>(agent: &mut Guest<S>, requ
 /// [`GuestError`] if the connection fails.
 pub async fn archive_request<S: AsyncRead + AsyncWrite>(agent: &mut Guest<S>, path: String) -> Result<ToAgent, GuestError> {
     Ok(if agent.capabilities().await?.sparse_files { ToAgent::GetSparse { path } } else { ToAgent::Get { path } })
+}
+
+/// Connects to a port without a tunnel. The server's half-close then ends both directions, and a reset looks like an orderly end.
+pub(super) async fn dial<S: AsyncRead + AsyncWrite + Unpin>(mut agent: Guest<S>, port: u16) -> Result<S, GuestError> {
+    agent.check_revision("cannot forward ports").await?;
+    agent.hand_over(&ToAgent::Dial { port }).await
 }
 
 /// Returns Python statements that define the variables which `code` uses, for a main process that takes no `variables`.

@@ -8,7 +8,7 @@ use vsock::VsockStream;
 use super::controls::Inbox;
 use super::response::{failed, refused, respond};
 use super::volumes::Fill;
-use super::{Guest, build, commands, compare, dial, entries, etc, exec, files, gate, identity, log, programs, workload};
+use super::{Guest, build, commands, compare, ports, entries, etc, exec, files, gate, identity, log, programs, workload};
 use crate::compare::CompareRequest;
 use crate::protocol::{
     FrameError, FromAgent, LONG_MAX, Phase, REVISION, ToAgent, VERSION, decode, receive, receive_pieces, send,
@@ -84,7 +84,7 @@ fn serve_one<'a>(
             | ToAgent::GetSparse { .. }
             | ToAgent::Spawn(_)
             | ToAgent::Tell { .. }
-            | ToAgent::Dial { .. }
+            | ToAgent::Tunnel
             | ToAgent::File(_)
             | ToAgent::Build(_)
             | ToAgent::Workload(_)
@@ -138,7 +138,7 @@ fn serve_one<'a>(
         ToAgent::Workload(request) => workload::serve(guest, stream, request),
         ToAgent::Programs => programs::list(guest, stream),
         ToAgent::Tell { which, what } => programs::tell(guest, stream, &which, what),
-        ToAgent::Dial { port } => dial::dial(guest, stream, port),
+        ToAgent::Tunnel => ports::serve(guest, stream),
         ToAgent::File(order) => entries::serve(stream, FileOrder { user: guest.resolve_user(order.user), ..order }),
         ToAgent::InspectFile(order) => entries::serve(stream, order),
         ToAgent::Build(request) => build::serve(guest, stream, request),

@@ -106,7 +106,7 @@ async fn run(engine: &Arc<Engine>, mut stored: Stored<Container>, local: &Local)
     while let Err(error) = mounts::mount_for_run(engine, &mut guest, &container, local).await {
         guest = reconnects.after(error, engine, &container).await?;
     }
-    let (ports, listeners) = ports::publish(engine, &container.machine, &container.ports).await?;
+    let (ports, listeners) = ports::publish(engine, &container, &container.ports)?;
     container.address = joins::join(engine, &container).await?;
 
     let request = launch_of(&container, joins::hosts(engine, &container).await?);

@@ -367,7 +367,7 @@ impl Machines {
     }
 
     pub(super) fn open_ports(&self, id: MachineId, ports: &[Ports]) -> Result<Arc<[Published]>, NodeError> {
-        ports.iter().map(|one| Published::open(*one, ports.len(), Arc::clone(&self.engine), id)).collect()
+        Published::open_all(ports, &self.engine, id)
     }
 
     /// Verifies each child's memory and identity. A child that fails is killed, so that it is not mistaken for a good one.

@@ -35,8 +35,8 @@ pub(crate) const EVENT: u16 = 2;
 /// vsock addresses (CIDs) of the host and the guest. All guests share one CID, since each machine has its own vsock network.
 const HOST_CID: u64 = 2;
 const GUEST_CID: u64 = 3;
-/// Maximum number of open streams.
-pub const STREAMS_MAX: usize = 64;
+/// Maximum number of open streams. Each command that runs takes one, and all connections to ports share a few.
+pub const STREAMS_MAX: usize = 512;
 /// Maximum number of queued reset packets; further resets are dropped.
 const REFUSALS_MAX: usize = 64;
 /// First host-side port, above all well-known ports.
