@@ -55,6 +55,10 @@ impl NodeProcess {
         socket: &Path,
         flags: impl IntoIterator<Item = S>,
     ) -> Result<Self, LaunchError> {
+        // A node that is only being cleaned up must not spend time on saving. The caller's flags and variables take precedence.
+        if command.get_envs().all(|(name, _)| name != "FARFORK_ON_STOP") {
+            command.env("FARFORK_ON_STOP", "kill");
+        }
         command.arg("node").arg("--data").arg(data).arg("--socket").arg(socket).args(flags).stdout(Stdio::null());
 
         let child = command.spawn().map_err(|source| io_error(&command, source))?;

@@ -101,7 +101,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     if let Some(name) = name {
         let (arguments, environment, directory) = (program, env, Some(workdir.unwrap_or_else(|| "/".to_owned())));
         let exec = Exec { arguments, environment, directory, user, has_input: interactive, ..Exec::default() };
-        return programs::run(&id, name, exec, detach, context).await;
+        return guest::explained(&id, context, programs::run(&id, name, exec, detach, context)).await;
     }
     let exec = Exec {
         arguments: program,
@@ -112,7 +112,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         has_input: interactive,
         is_detached: detach,
     };
-    execute(&id, exec, as_image, context).await
+    guest::explained(&id, context, execute(&id, exec, as_image, context)).await
 }
 
 /// Runs a program that is connected to this process's streams and signals, and returns its exit code.

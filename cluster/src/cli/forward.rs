@@ -5,12 +5,12 @@ use std::process::ExitCode;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use agent::tunnel::Reach;
 use agent::client::ports;
+use agent::tunnel::Reach;
 use clap::Args;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::Context;

@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use api::wire::ErrorBody;
 use clap::Args;
 use control::state::Level;
 use futures_util::StreamExt;
@@ -47,7 +48,8 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
 
 /// Remove machines: kill those that run, and delete those that are paused
 ///
-/// Unlike `farfork kill`, it accepts a machine that has already exited.
+/// Unlike `farfork kill`, it accepts a machine that has already exited. While a node is lost, a machine that no other node has is an
+/// error even with --force, because that node may bring it back.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  farfork rm a b\n  farfork rm $(farfork ls -q)")]
 pub struct RemoveArguments {
@@ -66,13 +68,21 @@ pub(crate) async fn remove(RemoveArguments { ids, force }: RemoveArguments, cont
     let outcomes: Vec<_> = futures_util::stream::iter(ids).map(kill).buffered(CONCURRENCY).collect().await;
     let (mut answer, mut removed) = (KillAnswer { killed: Vec::new(), failures: Vec::new() }, String::new());
     let is_unknown = |error: &ClientError| error.body().is_one_of(&[ErrorCode::UnknownMachine]);
-    if outcomes.iter().any(|(outcome, _)| outcome.as_ref().is_err_and(is_unknown)) {
-        warn_of_lost_nodes(context).await;
-    }
-
+    let has_unknown = outcomes.iter().any(|(outcome, _)| outcome.as_ref().is_err_and(is_unknown));
+    let lost_node = if has_unknown { lost_node(context).await } else { None };
     for (outcome, given) in outcomes {
         match outcome {
             Ok(killed) => answer.killed.extend(killed.value.killed),
+            Err(error)
+                if is_unknown(&error)
+                    && let Some(node) = &lost_node =>
+            {
+                let message =
+                    format!("machine {given} is on no node that is up, but node {node} is down and may bring it back");
+                let remedy = "repeat the command once that node is back, or has been removed with `farfork node rm`";
+                answer.failures.push(ErrorBody::new(ErrorCode::Unreachable.as_str(), message, remedy).of(given));
+                continue;
+            }
             Err(error) if error.body().is_one_of(harmless) => {}
             Err(error @ ClientError::Refused { .. }) => {
                 answer.failures.push(error.body().of(given));
@@ -84,22 +94,20 @@ pub(crate) async fn remove(RemoveArguments { ids, force }: RemoveArguments, cont
     }
     let none_done = removed.is_empty();
     context.output.answer(&serde_json::to_vec(&answer).expect("the value serializes to JSON"), || removed)?;
-    Ok(finish_partial(none_done, &answer.failures))
+    let exit_code = finish_partial(none_done, &answer.failures);
+
+    let is_unreachable = answer.failures.iter().any(|failure| failure.code == ErrorCode::Unreachable.as_str());
+    Ok(if none_done && is_unreachable { types::ExitCode::Unreachable.into() } else { exit_code })
 }
 
-/// Warns that a machine which no node knows may be on the disk of one that is down.
-async fn warn_of_lost_nodes(context: &Context) {
+/// Returns the name of a node that is lost. A machine that no other node knows may be on its disk, or run there behind a partition.
+async fn lost_node(context: &Context) -> Option<String> {
     // Only admins of all tenants may list the nodes, and a denied request would be written to the audit log.
-    let Ok(caller) = context.client.whoami().await else { return };
-    if caller.value.level != Level::Admin || caller.value.tenant.is_some() {
-        return;
+    let caller = context.client.whoami().await.ok()?.value;
+    if caller.level != Level::Admin || caller.tenant.is_some() {
+        return None;
     }
 
-    let Ok(cluster) = context.client.cluster(true).await else { return };
-    for node in cluster.value.nodes.iter().filter(|node| node.life == "lost") {
-        stderr_line!(
-            "warning: node {} is down; a machine that it has saved in a stop resumes when it is back",
-            one_line(&node.name)
-        );
-    }
+    let nodes = context.client.cluster(true).await.ok()?.value.nodes;
+    nodes.iter().find(|node| node.life == "lost").map(|node| one_line(&node.name))
 }

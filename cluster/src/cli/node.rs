@@ -24,9 +24,9 @@ pub(super) const PRESERVE_TIMEOUT: &str = "5m";
 
 /// Run a node: the daemon that runs machines on this host, and serves the other subcommands
 ///
-/// The node logs to standard error, and logs `ready` once it serves requests. SIGTERM and SIGINT stop it: it accepts no more
-/// requests, gives those in flight up to 10 s to finish, and kills all machines. With --on-stop preserve, it first moves or
-/// pauses them. A second signal makes it exit immediately. FARFORK_LOG sets the log filter, for example `debug`.
+/// The node logs to standard error, and logs `ready` once it serves requests. SIGTERM and SIGINT stop it: it moves its machines to
+/// other nodes or saves them until its next start, and gives requests in flight up to 10 s to finish. With --on-stop kill, it
+/// kills the machines. A second signal makes it exit immediately. FARFORK_LOG sets the log filter, for example `debug`.
 ///
 /// With --listen, trusted nodes (`farfork trust`) and members of its cluster may read its images and fork machines on it.
 /// Without --listen, other nodes cannot reach it.
@@ -135,7 +135,7 @@ pub struct Arguments {
     #[arg(long, env = "FARFORK_SUSPECT_AFTER", value_name = "TIME", default_value = "5s", value_parser = suspect_after, help_heading = "Cluster")]
     suspect_after: Timing,
     /// Fate of the running machines when the node is stopped
-    #[arg(long, env = "FARFORK_ON_STOP", value_enum, value_name = "ACTION", default_value_t = OnStop::Kill, help_heading = "Cluster")]
+    #[arg(long, env = "FARFORK_ON_STOP", value_enum, value_name = "ACTION", default_value_t = OnStop::Preserve, help_heading = "Cluster")]
     on_stop: OnStop,
     /// Time for --on-stop preserve, such as 90s on a spot instance. Machines with a higher number in the label `priority` go first, then the older ones; the rest are killed
     #[arg(long, env = "FARFORK_PRESERVE_TIMEOUT", value_name = "TIME", default_value = PRESERVE_TIMEOUT, value_parser = size::duration, help_heading = "Cluster")]

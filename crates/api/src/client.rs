@@ -51,6 +51,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between TCP keepalive probes on an idle connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Number of times that [`Client::why_gone`] asks, and the delay between them.
+const WHY_GONE_ATTEMPTS: u32 = 20;
+const WHY_GONE_DELAY: std::time::Duration = std::time::Duration::from_millis(100);
+
 /// API client with one method per route. Each request opens its own connection.
 #[derive(Clone, Debug)]
 pub struct Client {
@@ -263,6 +267,19 @@ impl Client {
     ) -> Result<Parsed<T>, ClientError> {
         let pieces = futures_util::stream::poll_fn(move |context| pieces.poll_recv(context));
         self.send_large(self.request(Method::PUT, path), pieces).await
+    }
+
+    /// Returns the reason why a machine has closed a connection: it has ended, is paused, or was lost with its node. Returns `None`
+    /// if it still runs, as after a move or a rollback.
+    pub async fn why_gone(&self, id: &str) -> Option<ClientError> {
+        // The node learns of the machine's end only after the connection has closed.
+        for _ in 0..WHY_GONE_ATTEMPTS {
+            if let Err(error) = self.agent(id).await {
+                return Some(error);
+            }
+            tokio::time::sleep(WHY_GONE_DELAY).await;
+        }
+        None
     }
 
     /// Connects to the agent of a machine.

@@ -20,6 +20,8 @@ pub const RESERVED_LABELS: [&str; 4] = [NAME_LABEL, BUILD_LABEL, VOLUME_HELPER_L
 pub const TEMPLATE_LABEL: &str = "farfork.template";
 /// Label of a container's machine, with its Compose service or else the container's name.
 pub const SERVICE_LABEL: &str = "docker.service";
+/// Label with the number of seconds for which a machine stays paused after its lifetime has expired.
+pub const KEEP_PAUSED_LABEL: &str = "farfork.keep-paused";
 /// The templates that a node builds at their first use.
 pub const BUILT_IN_TEMPLATES: [&str; 2] = ["base", "python"];
 /// Default RAM of a template that is built from a registry's image or a Dockerfile.

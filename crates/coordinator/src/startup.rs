@@ -9,6 +9,7 @@ use futures_util::future::BoxFuture;
 use identity::{Identity, Trust};
 use jobs::JobRunner;
 use jobs::outputs::{Store, StoreError};
+use machines::checkpoints::Checkpoints;
 use machines::locator::Locator;
 use machines::moves::Moves;
 use machines::pause::Pauses;
@@ -113,6 +114,8 @@ impl Services {
         let runner = self.jobs.set_runner(JobRunner::begin(outputs, host, member, (volumes, accounts)));
         self.local.set_member(Arc::clone(member));
         supervise("expired machines", &self.pauses, Pauses::pause_expired);
+        supervise("expired pauses", &self.pauses, Pauses::remove_expired);
+        supervise("retention of checkpoints", &self.checkpoints, Checkpoints::retain);
         supervise("claims on paused machines", &self.paused, PausedImages::release_abandoned);
         supervise("drain", &self.moves, Moves::drain_machines);
         supervise("machines paused at shutdown", &self.shutdown, Shutdown::resume_preserved);

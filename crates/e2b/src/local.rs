@@ -4,19 +4,19 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use types::NodeId;
-use node::peers::Stream;
-use agent::tunnel::Reach;
-use agent::client::ports::Ports;
 use agent::client::GuestError;
+use agent::client::ports::Ports;
 use agent::protocol::{Exec, FromAgent, ToAgent};
 use agent::sandbox::{Entry, FileOperation, VARIABLES};
+use agent::tunnel::Reach;
 use axum::http::StatusCode;
 use machines::guest::{self, Agent, file_request};
+use node::peers::Stream;
 use parking_lot::Mutex;
 use tokio::io::AsyncRead;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use types::MachineId;
+use types::NodeId;
 
 use crate::sandbox::Sandbox;
 use crate::{Gateway, Refusal};
@@ -70,9 +70,9 @@ impl LocalSandbox {
     pub(crate) fn of(gateway: &Arc<Gateway>, sandbox: Sandbox) -> Self {
         let open = || {
             let id = sandbox.record.id;
-let node = sandbox.node;
-let shared = Arc::clone(gateway);
-tokio::spawn(remove_state_on_exit(gateway.clone(), id));
+            let node = sandbox.node;
+            let shared = Arc::clone(gateway);
+            tokio::spawn(remove_state_on_exit(gateway.clone(), id));
 
             Arc::new(SandboxState {
                 long_lived: Arc::new(Semaphore::new(LONG_LIVED_MAX)),

@@ -1,6 +1,9 @@
 //! Checkpoints. The image of each is a hidden template, which is stored and replicated like any other.
 
+mod retention;
+
 use std::sync::Arc;
+use std::time::Duration;
 
 use api::Caller;
 use api::wire::{Checkpoint, Event, EventKind, ForkPurpose, History, HistoryAnswer, Inheritance};
@@ -14,11 +17,12 @@ use node::history::{self, Ancestor};
 use node::settings::Record;
 use node::{MachineGuard, NodeError, ShortId};
 use serde::{Deserialize, Serialize};
+use storage::files::wait_for_copies;
 use storage::paused::{entry, record_of};
 use storage::templates::Templates;
 use storage::volumes::Volumes;
 use tenants::quotas::Quotas;
-use types::{FullName, MachineId, Secret, Tenant};
+use types::{FullName, ImageId, MachineId, Reason, Secret, Tenant};
 use uuid::Uuid;
 
 use crate::claims::claims_of;
@@ -26,6 +30,10 @@ use crate::error::HistoryError;
 use crate::history::{Histories, history_in};
 
 const MESSAGE_BYTES_MAX: usize = 500;
+/// Interval at which a node notes the ends of its machines in their checkpoints, and the leader renews the kept ones.
+const RETENTION_INTERVAL: Duration = Duration::from_secs(10);
+/// Age at which a kept checkpoint is written again, so that it does not expire.
+const RENEWAL_AGE: Duration = Duration::from_hours(3 * 24);
 
 /// A checkpoint of a machine, decoded.
 pub(crate) struct Saved {
@@ -42,6 +50,15 @@ struct Encoded<'a> {
     history: &'a History,
     #[serde(skip_serializing_if = "Option::is_none")]
     record: Option<&'a Record>,
+    /// Whether the machine was ended on purpose after this checkpoint, its newest.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    has_ended: bool,
+}
+
+/// The part of [`Encoded`] that decides whether a checkpoint expires.
+#[derive(Deserialize)]
+struct WithEnd {
+    has_ended: bool,
 }
 
 /// The part of [`Encoded`] that only a restore needs. It has the machine's secret, so it must not reach users.
@@ -50,8 +67,12 @@ struct WithRecord {
     record: Record,
 }
 
-fn encode(history: &History, record: Option<&Record>) -> Secret {
-    serde_json::to_string(&Encoded { history, record }).expect("a history and a record serialize to JSON").into()
+fn encode(history: &History, record: Option<&Record>, has_ended: bool) -> Secret {
+    serde_json::to_string(&Encoded { history, record, has_ended }).expect("a history and a record serialize to JSON").into()
+}
+
+fn has_ended(checkpoint: &state::Checkpoint) -> bool {
+    serde_json::from_str::<WithEnd>(checkpoint.history.expose()).is_ok_and(|decoded| decoded.has_ended)
 }
 
 /// Returns a later record for a checkpoint. The volumes stay those of its `own` record, since its image has mounted them.
@@ -117,7 +138,7 @@ pub struct Checkpoints {
 }
 
 impl Checkpoints {
-    /// Saves a checkpoint of a machine of this node, which keeps running.
+    /// Saves a checkpoint of a machine of this node, which keeps running. Returns once other nodes have their copies.
     ///
     /// # Errors
     /// Fails if the machine is not running or cannot be saved, outside a cluster, or without a quorum.
@@ -133,63 +154,157 @@ impl Checkpoints {
         let id = self.local.service().machines().id_of(given, caller.tenant())?;
         let this = Arc::clone(self);
         self.histories.read_state().await?;
-        run_to_completion(async move {
+        let saving = run_to_completion(async move {
             let guard = this.histories.locator().lock_here(id).await?;
-            let machine = this.local.machine(id)?;
-            this.volumes.check_copyable(&machine).await?;
-            this.quotas.check_storage_quota(&machine.tenant).await?;
-            this.local.until_settled(machine.image).await?;
-            // After a crash, the checkpoint can be rolled back to and merged, but the state at the branch is gone.
-            this.keep_branch_state(id).await;
-            let event = Event { message, ..history::event(EventKind::Checkpoint, id, None) };
-            let (tenant, name) = (machine.tenant.clone(), names::checkpoint(&machine.tenant, event.id));
-            let named = name.clone();
-            let mut record = machine.purpose.is_user().then(|| machine.record());
-            let saving = this.templates.make_image(&name, move |service| {
-                let history = service.machines().history_of(&machine);
-                service.admit_snapshot(id)?;
-                Ok((history, service.snapshot(id, &named)?.image.facts.volumes))
-            });
-            let (history, mounts) = saving.await?;
-            let history = history::with_event(&history, event.clone());
-            if let Some(record) = &mut record {
-                this.volumes.local_volumes()?.record_checkpoint(record, &mounts).await?;
-            }
-            this.add_checkpoint(event.id, tenant, Some(id), encode(&history, record.as_ref())).await?;
-            if let Err(ended) = this.local.service().machines().add_event(&guard, event.clone(), &[]) {
-                // The request fails, so it must not leave a checkpoint.
-                this.remove_saved(&name.tenant, event.id).await?;
-                return Err(ended.into());
-            }
-            Ok(Checkpoint {
-                id: event.id,
-                machine: id,
-                unix_ms: event.unix_ms,
-                message: event.message,
-                template: name.to_string(),
-            })
-        })
-        .await
+            this.save(&guard, message).await
+        });
+        let (checkpoint, name) = saving.await?;
+
+        wait_for_copies(&self.local, &name).await?;
+        Ok(checkpoint)
     }
 
-    /// Records a checkpoint, or the state of a branch or merge. Near the tenant's limit, first removes old states of merges.
+    /// Saves a checkpoint on this node. Returns it with the name of its image.
+    pub(crate) async fn save(
+        &self,
+        guard: &MachineGuard,
+        message: Option<String>,
+    ) -> Result<(Checkpoint, FullName), OperationError> {
+        let id = guard.id();
+        let machine = self.local.machine(id)?;
+        let tenant = machine.tenant.clone();
+        self.volumes.check_copyable(&machine).await?;
+        self.quotas.check_storage_quota(&tenant).await?;
+        retention::to_rotate(&self.local.stale_state(), &tenant, Some(id))?;
+        self.local.until_settled(machine.image).await?;
+
+        // After a crash, the checkpoint can be rolled back to and merged, but the state at the branch is gone.
+        self.keep_branch_state(id).await;
+
+        let event = Event { message, ..history::event(EventKind::Checkpoint, id, None) };
+        let name = names::checkpoint(&tenant, event.id);
+        let named = name.clone();
+        let mut record = machine.purpose.is_user().then(|| machine.record());
+        let saving = self.templates.make_image(&name, move |service| {
+            let history = service.machines().history_of(&machine);
+            service.admit_snapshot(id)?;
+            Ok((history, service.snapshot(id, &named)?.image.facts.volumes))
+        });
+        let (history, mounts) = saving.await?;
+
+        let history = history::with_event(&history, event.clone());
+        if let Some(record) = &mut record {
+            self.volumes.local_volumes()?.record_checkpoint(record, &mounts).await?;
+        }
+        self.add_checkpoint(event.id, tenant, Some(id), encode(&history, record.as_ref(), false)).await?;
+
+        if let Err(ended) = self.local.service().machines().add_event(guard, event.clone(), &[]) {
+            // The request fails, so it must not leave a checkpoint.
+            self.remove_saved(&name.tenant, event.id).await?;
+            return Err(ended.into());
+        }
+
+        let Event { id: checkpoint, unix_ms, message, .. } = event;
+        Ok((Checkpoint { id: checkpoint, machine: id, unix_ms, message, template: name.to_string() }, name))
+    }
+
+    /// Turns the image of a machine that was paused into a checkpoint, and returns that one's ID.
+    pub(crate) async fn keep_image(&self, record: Record, image: ImageId) -> Result<Uuid, OperationError> {
+        let event = history::event(EventKind::Checkpoint, record.id, None);
+        let id = event.id;
+        let name = names::checkpoint(&record.tenant, id);
+        let named = name.name.clone();
+        self.templates.make_image(&name, move |service| service.images().save(&image.to_string(), &named)).await?;
+
+        let history = history::with_event(&history_in(&record), event);
+        let record = Record { history: None, paused_with: None, paused_until_unix_ms: None, ..record };
+        self.add_checkpoint(id, name.tenant, Some(record.id), encode(&history, Some(&record), false)).await?;
+        Ok(id)
+    }
+
+    /// Keeps checkpoints from expiring for as long as [`retention`] wants them, until the runtime shuts down.
+    pub async fn retain(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(RETENTION_INTERVAL).await;
+            if let Err(error) = self.note_ends().await.and(self.renew_kept().await) {
+                tracing::debug!(%error, "cannot update the retention of checkpoints; will retry");
+            }
+        }
+    }
+
+    async fn note_ends(&self) -> Result<(), OperationError> {
+        let state = self.local.stale_state();
+
+        for (machine, newest) in retention::newest(&state) {
+            let is_outdated = || {
+                let exit = self.local.service().machines().known(machine)?.exit;
+                let is_ended = exit.is_some_and(|exit| matches!(exit.ended.reason, Reason::Killed | Reason::GuestShutdown));
+                (is_ended != has_ended(&state.histories.checkpoints[&newest])).then_some(is_ended)
+            };
+            if is_outdated().is_none() {
+                continue;
+            }
+
+            // A pause, a move and a rollback kill the machine too, but not beyond their lock.
+            let guard = self.local.lock_machine(machine).await;
+            if let Some(is_ended) = is_outdated() {
+                self.set_ended(&guard, is_ended).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes in a machine's newest checkpoint whether the machine was ended on purpose. That checkpoint then expires like the others.
+    pub(crate) async fn set_ended(&self, guard: &MachineGuard, has_ended: bool) -> Result<(), OperationError> {
+        let state = self.histories.read_state().await?;
+        let Some(Saved { tenant, view, history }) = checkpoints_of(&state, guard.id()).next_back() else { return Ok(()) };
+
+        let encoded = encode(&history, record_in(&state, view.id).as_ref(), has_ended);
+        self.add_checkpoint(view.id, tenant, Some(guard.id()), encoded).await
+    }
+
+    async fn renew_kept(&self) -> Result<(), OperationError> {
+        let member = self.local.member()?;
+        if member.consensus.leader() != Some(member.node()) {
+            return Ok(());
+        }
+
+        let state = member.consensus.stale();
+        let newest = retention::newest(&state);
+        for (id, old) in state.histories.checkpoints.iter() {
+            // A checkpoint that has been changed or removed since must stay so.
+            if old.at + RENEWAL_AGE < state.time
+                && retention::is_kept(&newest, *id, old)
+                && member.read().await?.histories.checkpoints.get(id) == Some(old)
+            {
+                self.add_checkpoint(*id, old.tenant.clone(), old.machine, old.history.clone()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Records a checkpoint, or the state of a branch or merge. Near a limit, first removes old ones that are not kept.
     pub(crate) async fn add_checkpoint(
         &self,
         id: Uuid,
         tenant: Tenant,
         machine: Option<MachineId>,
         history: Secret,
-    ) -> Result<(), ClusterError> {
-        let dropped = self.local.member()?.read().await?.histories.merge_states_to_drop(&tenant);
-        for state in dropped {
-            self.histories.commit_history(HistoryStep::RemoveCheckpoint(state)).await?;
+    ) -> Result<(), OperationError> {
+        let state = self.local.member()?.read().await?;
+        let mut dropped = state.histories.merge_states_to_drop(&tenant);
+        if !state.histories.checkpoints.contains_key(&id) {
+            dropped.extend(retention::to_rotate(&state, &tenant, machine)?);
+        }
+        for old in dropped {
+            self.histories.commit_history(HistoryStep::RemoveCheckpoint(old)).await?;
         }
         let name = names::checkpoint(&tenant, id);
         self.histories.commit_history(HistoryStep::AddCheckpoint { id, tenant, machine, history }).await?;
         // An image that has had no record for long expires.
         if Membership::template(&*self.local.member()?.read().await?, &name).is_none() {
             self.histories.commit_history(HistoryStep::RemoveCheckpoint(id)).await?;
-            return Err(Refusal::UnknownTemplate(name.name).into());
+            return Err(ClusterError::from(Refusal::UnknownTemplate(name.name)).into());
         }
         Ok(())
     }
@@ -214,7 +329,8 @@ impl Checkpoints {
             // Lifetimes change often, and a write delays a checkpoint's expiry. A restore reads only the newest checkpoint.
             let needs_lifetime = newest == Some(view.id) && old.terms.lifetime_ms != record.terms.lifetime_ms;
             if needs_lifetime || !has_same_access(&old, &record) {
-                self.add_checkpoint(view.id, tenant, Some(id), encode(&history, Some(&with_volumes_of(old, &record)))).await?;
+                self.add_checkpoint(view.id, tenant, Some(id), encode(&history, Some(&with_volumes_of(old, &record)), false))
+                    .await?;
             }
         }
         Ok(())
@@ -233,7 +349,7 @@ impl Checkpoints {
     }
 
     /// Copies a machine's lifetime from its newest checkpoint, if that is about to be removed, to the one before.
-    async fn pass_on_lifetime(&self, state: &State, removed: &Checkpoint) -> Result<(), ClusterError> {
+    async fn pass_on_lifetime(&self, state: &State, removed: &Checkpoint) -> Result<(), OperationError> {
         let last_two: Vec<Saved> = checkpoints_of(state, removed.machine).rev().take(2).collect();
         if let [newest, previous] = last_two.as_slice()
             && newest.view.id == removed.id
@@ -241,7 +357,7 @@ impl Checkpoints {
             && let Some(old) = record_in(state, previous.view.id)
             && old.terms.lifetime_ms != record.terms.lifetime_ms
         {
-            let encoded = encode(&previous.history, Some(&with_volumes_of(old, &record)));
+            let encoded = encode(&previous.history, Some(&with_volumes_of(old, &record)), false);
             self.add_checkpoint(previous.view.id, previous.tenant.clone(), Some(removed.machine), encoded).await?;
         }
         Ok(())
@@ -290,7 +406,7 @@ impl Checkpoints {
                     Err(error) => return Err(error),
                 }
             }
-            Ok(self.add_checkpoint(state, tenant, None, String::new().into()).await?)
+            self.add_checkpoint(state, tenant, None, String::new().into()).await
         };
         if let Err(error) = saving.await {
             tracing::warn!(machine = %id, %error, "cannot save the state at a machine's branch; merges will need --base");
@@ -378,7 +494,7 @@ mod tests {
         let record: Record = serde_json::from_value(record).unwrap();
         let history = history::of_fork(id, None);
         for record in [None, Some(&record)] {
-            let text = encode(&history, record);
+            let text = encode(&history, record, false);
             assert_eq!(serde_json::from_str::<History>(text.expose()).unwrap(), history);
             let decoded = serde_json::from_str::<WithRecord>(text.expose()).ok().map(|decoded| decoded.record);
             assert_eq!(decoded.map(|of| of.secret.expose().to_owned()), record.map(|_| "token".to_owned()));

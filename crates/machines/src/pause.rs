@@ -10,10 +10,13 @@
 //!
 //! The machines of a group take each step together, and each entry of the log is for all of them (decision 112).
 
+mod watches;
+
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use api::rules::KEEP_PAUSED_LABEL;
 use api::wire::{ClusterEvent, Lifecycle, PausedMachine, ResumeRequest};
 use api::{Caller, ErrorCode};
 use catalog::{Hold, Scope};
@@ -25,7 +28,7 @@ use control::state::{ImageKey, Life, PauseStep, Paused, Resources};
 use membership::background::run_to_completion;
 use membership::capacity::ROOM_TIMEOUT;
 use membership::peers::{MachineRequest, TRANSFER_TIMEOUT};
-use membership::placing::{RoomSearch, needs_on};
+use membership::placing::{RoomSearch, name_of, needs_on};
 use membership::{ClusterError, LocalNode, OperationError, ServiceError, node_names};
 use node::lifecycle::Step;
 use node::registry::Machine;
@@ -44,7 +47,8 @@ use tokio::time::Instant;
 use types::{MachineId, NodeId, Reason};
 use uuid::Uuid;
 
-use crate::checkpoints::Checkpoints;
+use self::watches::Watches;
+use crate::checkpoints::{Checkpoints, checkpoints_of};
 use crate::error::{HistoryError, check_own};
 use crate::fork::{Forks, check_open};
 use crate::locator::{Found, Locator, runs};
@@ -61,6 +65,12 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 const TAKEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for which a request waits for its pause to begin. It ends before the request's own timeout.
 const TURN_TIMEOUT: Duration = TRANSFER_TIMEOUT.saturating_sub(Duration::from_secs(10));
+/// Timeout for a node to begin or end its watch of a resume.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for which a resume whose node has failed waits for the machine's checkpoint, before it reports the failure.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(15);
+/// Interval at which the leader removes the paused machines whose time is up.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of machines that a node pauses concurrently, per two cores. Other machines that are due to be paused keep running until their turn.
 const PAUSE_CONCURRENCY: usize = 4;
 
@@ -91,6 +101,10 @@ impl Resuming {
 #[derive(derive_new::new)]
 #[allow(clippy::too_many_arguments, reason = "`new` takes each service that it uses")]
 pub struct Pauses {
+    #[new(
+        value = "Arc::new(Watches::new(local.clone(), files.clone(), paused.clone(), locator.clone(), checkpoints.clone()))"
+    )]
+    watches: Arc<Watches>,
     local: Arc<LocalNode>,
     quotas: Arc<Quotas>,
     files: Arc<StoredFiles>,
@@ -175,14 +189,24 @@ impl Pauses {
     /// concurrent callers all get the same machine.
     ///
     /// # Errors
-    /// Fails if the machine is not found, or if no node can resume it. It then stays paused.
+    /// Fails if the machine is not found, or if no node can resume it. It then stays paused, unless the code is
+    /// [`ErrorCode::OutcomeUnknown`].
     pub async fn resume(self: &Arc<Self>, id: MachineId, request: &ResumeRequest) -> Result<Found, OperationError> {
         lifetime(request.lifetime_ms)?;
         let (member, mut tried, mut failure) = (self.local.member()?, Vec::new(), None);
         let search = RoomSearch::begin(member, ROOM_TIMEOUT);
+        let began = node::now_ms();
         let may_have_waited = |code: &str| code == ErrorCode::NoPlace.as_str() || code == ErrorCode::QuotaExceeded.as_str();
+        // The node that may have resumed the machine without responding.
+        let mut silent = None;
         loop {
-            let found = self.locator.find(id, None).await?.ok_or_else(|| NodeError::UnknownMachine { id: id.to_string() })?;
+            let found = match (self.locator.find(id, None).await, silent) {
+                (Ok(Some(found)), _) => found,
+                (_, Some(node)) => return Err(self.unanswered(id, node, began).await),
+                (missing, None) => {
+                    return Err(missing.err().unwrap_or_else(|| NodeError::UnknownMachine { id: id.to_string() }.into()));
+                }
+            };
             if found.node.is_some() {
                 return Ok(found);
             }
@@ -217,9 +241,20 @@ impl Pauses {
             tried.push(node);
             let resuming = async {
                 check_open(&state, node)?;
+                let watchers = holders.iter().filter_map(|(id, up)| Some((*id, *up.iter().find(|holder| **holder != node)?)));
+                let watchers = Vec::from_iter(watchers);
                 holders.retain(|(id, _)| !state.copies_of(&state.paused[id]).contains(&node));
                 batch::complete(holders.into_iter().map(|(id, holders)| self.spread(id, holders, node))).await?;
-                self.request_while_up(node, MachineRequest::Resume(id, request.lifetime_ms)).await
+
+                self.tell_watchers(&watchers, |id| MachineRequest::WatchResume(id, node)).await;
+                let resumed = self.request_while_up(node, MachineRequest::Resume(id, request.lifetime_ms)).await;
+                if node != member.node() && matches!(resumed, Err(OperationError::Cluster(_))) {
+                    silent = Some(node);
+                } else {
+                    let this = Arc::clone(self);
+                    tokio::spawn(async move { this.tell_watchers(&watchers, MachineRequest::EndWatch).await });
+                }
+                resumed
             };
             match resuming.await.map(|mut records| records.pop()) {
                 Ok(Some(record)) => return Ok(Found { record, node: Some(node) }),
@@ -227,6 +262,35 @@ impl Pauses {
                 other => failure = failure.or(other.err()).or(Some(NodeError::Panicked.into())),
             }
         }
+    }
+
+    /// Sends a request about each machine to the node that watches its resume. A resume does not depend on them.
+    async fn tell_watchers(self: &Arc<Self>, watchers: &[(MachineId, NodeId)], request: impl Fn(MachineId) -> MachineRequest) {
+        let requests = watchers.iter().map(|(id, node)| self.request_any(*node, request(*id), WATCH_TIMEOUT));
+        for error in futures_util::future::join_all(requests).await.into_iter().filter_map(Result::err) {
+            tracing::debug!(%error, "cannot reach the node that watches a resume");
+        }
+    }
+
+    /// Returns the error for a resume that began at `began_unix_ms`, and whose node has failed after taking the machine.
+    async fn unanswered(&self, id: MachineId, node: NodeId, began_unix_ms: u64) -> OperationError {
+        let deadline = Instant::now() + CHECKPOINT_TIMEOUT;
+        let is_kept = || {
+            let state = self.local.stale_state();
+            let newest = checkpoints_of(&state, id).next_back();
+            // The clocks of the nodes may differ, which only makes the wait longer or shorter.
+            newest.is_some_and(|saved| saved.view.unix_ms >= began_unix_ms)
+        };
+        while !is_kept() && Instant::now() < deadline {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+
+        let node = name_of(&self.local.stale_state(), node);
+        let message = format!("machine {id} was handed to node {node} for its resume, and that node has failed since");
+        let remedy = format!(
+            "`farfork show {id}` says whether it runs; if it is lost, `farfork rollback {id}` restores its paused state"
+        );
+        OperationError::new(ErrorCode::OutcomeUnknown, message, remedy)
     }
 
     /// Has the first of a paused machine's holders that can do so copy it to another node.
@@ -263,7 +327,7 @@ impl Pauses {
     /// Removes a paused machine and its files, unless another node has taken it.
     async fn remove_paused(&self, id: MachineId) -> Result<(), OperationError> {
         let member = self.local.member()?;
-        let _guard = self.local.lock_machine(id).await;
+        let guard = self.local.lock_machine(id).await;
         let state = member.read().await?;
         let paused = entry(&state, id)?;
 
@@ -275,6 +339,12 @@ impl Pauses {
         self.bucket.kill_in_bucket(id, &paused.image).await?;
         self.paused.commit_step(id, &paused.image, PauseStep::Remove).await?;
         self.release_copies(id, &paused);
+        if self.checkpoints.exist_for(id)
+            && let Err(error) = self.checkpoints.set_ended(&guard, true).await
+        {
+            tracing::warn!(machine = %id, %error, "the last checkpoint of a removed machine stays until it is removed too");
+        }
+
         if let Ok(record) = record_of(&paused) {
             self.local.event_log().record(ClusterEvent {
                 reason: Some(Reason::Killed.code().to_owned()),
@@ -304,6 +374,27 @@ impl Pauses {
                         );
                     }
                 });
+            }
+        }
+    }
+
+    /// Removes the paused machines whose time is up, while this node is the leader, until the runtime shuts down.
+    pub async fn remove_expired(self: Arc<Self>) {
+        let Ok(member) = self.local.member() else { return };
+
+        loop {
+            tokio::time::sleep(EXPIRY_INTERVAL).await;
+            if member.consensus.leader() != Some(member.node()) {
+                continue;
+            }
+
+            let state = member.consensus.stale();
+            for (id, paused) in state.paused.iter().filter(|(_, paused)| has_expired(paused)) {
+                // An earlier removal may have taken long, and the machine may have run since.
+                let is_unchanged = member.read().await.is_ok_and(|state| state.paused.get(id) == Some(paused));
+                if is_unchanged && let Err(error) = self.remove_paused(*id).await {
+                    tracing::debug!(machine = %id, %error, "cannot remove a paused machine whose time is up; will retry");
+                }
             }
         }
     }
@@ -371,7 +462,7 @@ impl Pauses {
         let id = guard.id();
         let volumes = self.volumes.local_volumes()?;
         let machine = self.local.machine(id)?;
-        let mut record = Record { paused_with, ..machine.record() };
+        let mut record = Record { paused_with, paused_until_unix_ms: paused_until(&machine), ..machine.record() };
         self.checkpoints.keep_branch_state(id).await;
         self.local.until_settled(machine.image).await?;
         let base = self.local.service().images().digests().get(&machine.image).copied();
@@ -662,6 +753,11 @@ impl Pauses {
                 Ok(Vec::from_iter(machines.known(id).as_ref().map(Machine::record).or(saved)))
             }
             MachineRequest::ForgetEnded(id) => Ok(Vec::from_iter(self.locator.forget_ended_here(id).await)),
+            MachineRequest::WatchResume(id, resumer) => self.watches.begin(id, resumer).await.map(|()| Vec::new()),
+            MachineRequest::EndWatch(id) => {
+                self.watches.end(id);
+                Ok(Vec::new())
+            }
             MachineRequest::CatchUp => {
                 self.local.member()?.read().await?;
                 Ok(Vec::new())
@@ -730,6 +826,18 @@ async fn wait_for_outcome<T>(
         let remedy = "the pause continues; `farfork ls --paused` lists the machine once it has succeeded";
         OperationError::new(ErrorCode::OutcomeUnknown, message, remedy)
     })?
+}
+
+/// Returns the time at which a machine that is being paused is to be removed. Only the end of a lifetime sets one.
+fn paused_until(machine: &Machine) -> Option<u64> {
+    let seconds: u64 = machine.terms.labels.get(KEEP_PAUSED_LABEL).filter(|_| machine.is_due)?.parse().ok()?;
+    Some(node::now_ms().saturating_add(seconds.saturating_mul(1000)))
+}
+
+fn has_expired(paused: &Paused) -> bool {
+    // Only the records that contain the label are parsed.
+    paused.record.expose().contains(KEEP_PAUSED_LABEL)
+        && record_of(paused).is_ok_and(|record| record.paused_until_unix_ms.is_some_and(|until| until <= node::now_ms()))
 }
 
 fn add_step(machine: &Stopped) -> MachineStep {

@@ -265,7 +265,7 @@ impl Rollbacks {
         Ok(self.forks.fork(&self.local.caller(), request).await?.children.first().ok_or(NodeError::Panicked)?.id)
     }
 
-    /// Lets `child` take over the ID of a machine of this node, which is killed. A child on another node moves here first.
+    /// Lets `child` take over the ID of a machine of this node, which is killed after a checkpoint. A child on another node moves here first.
     ///
     /// # Errors
     /// Fails if either machine is not found, or the child is not running or cannot move. Both are then unchanged.
@@ -349,6 +349,11 @@ impl Rollbacks {
 
         // The parent may have ended during the move.
         let _name = self.admit_adoption(&guard, child, name).await?;
+
+        // The parent may have done work of its own since the branch.
+        if self.local.member().is_ok() && self.local.machine(id)?.is_live() {
+            Box::pin(self.checkpoints.save(&guard, None)).await?;
+        }
 
         let transition = self.local.service().begin(&guard, Step::Replace)?;
         // The child's ID is gone after a success, so its transition needs no finish.

@@ -10,7 +10,10 @@
 //!
 //! A group moves as a whole. If it cannot, each of its machines is saved, also if another cannot be, and they resume together.
 
+mod standalone;
+
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -56,9 +59,20 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Time in which the reports of other nodes arrive, if they were stopped together with this one.
 const REPORT_DELAY: Duration = Duration::from_secs(3);
+/// Once retries are further apart than this, the node no longer reports that it is resuming its machines.
+const RESUMING_TIMEOUT: Duration = Duration::from_secs(3);
 /// Bounds of the delay before a resume is tried again.
 const RESUME_DELAY_MIN: Duration = Duration::from_secs(1);
 const RESUME_DELAY_MAX: Duration = Duration::from_secs(30);
+
+/// Where a stop preserves machines.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Destination {
+    /// On other nodes if possible, and otherwise on this one.
+    Anywhere,
+    /// Only on this node, because the others stop too.
+    InPlace,
+}
 
 /// Preserves machines across a restart of the node.
 pub struct Shutdown {
@@ -92,17 +106,12 @@ impl Shutdown {
     }
 
     /// Refuses new machines from now on, and moves or saves the running ones within `timeout`. Returns those for which both have
-    /// failed; they keep running. Outside a cluster, that is all of them.
-    pub async fn preserve_machines(&self, timeout: Duration) -> Vec<MachineId> {
-        let Ok(member) = self.local.member() else {
-            let lost = self.machines_to_preserve();
-            for id in &lost {
-                tracing::warn!(machine = %id, "killing a machine: only a member of a cluster can preserve it");
-            }
-            return lost;
-        };
+    /// failed; they keep running.
+    pub async fn preserve_machines(&self, timeout: Duration, destination: Destination) -> Vec<MachineId> {
+        let Ok(member) = self.local.member() else { return self.preserve_standalone(timeout).await };
+
         member.capacity.set_phase(Phase::Preserving);
-        let stop = Stop::begin(member, timeout, StopReport::read(self.local.store()));
+        let stop = Stop::begin(member, timeout, destination, StopReport::read(self.local.store()));
 
         let running = self.machines_to_preserve();
         let finished = Notify::new();
@@ -142,10 +151,34 @@ impl Shutdown {
 
         // Without a quorum, the other nodes cannot take anything over.
         if !stop.has_lost_quorum() || member.read().await.is_ok() {
-            self.hand_over_data(&stop).await;
+            if destination == Destination::Anywhere {
+                self.hand_over_data(&stop).await;
+            }
             close(&stop).await;
         }
         lost
+    }
+
+    async fn preserve_standalone(&self, timeout: Duration) -> Vec<MachineId> {
+        // Requests are still served, so machines may start meanwhile.
+        let deadline = Instant::now() + timeout;
+        for _ in 0..PRESERVE_ATTEMPTS {
+            standalone::save_all(&self.local, self.machines_to_preserve(), deadline.saturating_duration_since(Instant::now()))
+                .await;
+        }
+
+        let lost = self.unsaved_machines();
+        for id in &lost {
+            tracing::warn!(machine = %id, "killing a machine that was not saved");
+        }
+        lost
+    }
+
+    /// Resumes the machines that a node outside a cluster has saved. Call this before requests are served.
+    pub async fn resume_standalone(&self) {
+        if self.local.member().is_err() {
+            standalone::resume_all(&self.local).await;
+        }
     }
 
     /// Lets tasks finish, and waits until the nodes that stay have this node's data.
@@ -265,9 +298,14 @@ impl Shutdown {
             wait_for_quorum(stop.member).await;
             self.moves.move_anywhere(unit, Some(stop.at_percent(50))).await
         });
-        let why = match stop.with_quorum(stop.at_percent(75), moving).await {
+        let moved = match stop.destination {
+            Destination::Anywhere => stop.with_quorum(stop.at_percent(75), moving).await,
+            Destination::InPlace => None,
+        };
+        let why = match moved {
             Some(Ok(_)) => return Ok(()),
             Some(Err(error)) => error.to_string(),
+            None if stop.destination == Destination::InPlace => "all nodes stop".to_owned(),
             None if stop.has_lost_quorum() => "there is no quorum".to_owned(),
             None => "there is no time for a move".to_owned(),
         };
@@ -417,6 +455,7 @@ impl Shutdown {
     /// be cordoned or short of memory at first.
     pub async fn resume_preserved(self: Arc<Self>) {
         let Ok(member) = self.local.member() else { return };
+        let _resuming = DropGuard::new((), |()| self.local.finish_resuming());
         self.send_report(member).await;
 
         for (id, file) in SavedMachine::corrupt(self.local.store()) {
@@ -436,6 +475,7 @@ impl Shutdown {
 
         let this = &self;
         let mut backoff = Backoff::new(RESUME_DELAY_MIN, RESUME_DELAY_MAX);
+        let mut is_first_pass = true;
         loop {
             if !SavedMachine::unrecorded(&self.local).is_empty() {
                 wait_for_registration(member).await;
@@ -473,7 +513,16 @@ impl Shutdown {
                 }
             });
             resuming.await;
-            sleep(backoff.next_delay()).await;
+
+            // The first pass usually leaves nothing to retry.
+            if std::mem::take(&mut is_first_pass) {
+                continue;
+            }
+            let delay = backoff.next_delay();
+            if delay > RESUMING_TIMEOUT {
+                self.local.finish_resuming();
+            }
+            sleep(delay).await;
         }
     }
 
@@ -496,6 +545,7 @@ struct Stop<'a> {
     member: &'a Membership,
     began: Instant,
     timeout: Duration,
+    destination: Destination,
     is_quorum_lost: watch::Sender<bool>,
     /// The last error of each machine for which an attempt has failed.
     failures: Mutex<BTreeMap<MachineId, String>>,
@@ -504,9 +554,9 @@ struct Stop<'a> {
 }
 
 impl<'a> Stop<'a> {
-    fn begin(member: &'a Membership, timeout: Duration, earlier_losses: StopReport) -> Self {
+    fn begin(member: &'a Membership, timeout: Duration, destination: Destination, earlier_losses: StopReport) -> Self {
         let is_quorum_lost = watch::Sender::new(false);
-        Self { member, began: Instant::now(), timeout, is_quorum_lost, failures: Mutex::default(), earlier_losses }
+        Self { member, began: Instant::now(), timeout, destination, is_quorum_lost, failures: Mutex::default(), earlier_losses }
     }
 
     /// Returns the time at which this share of the timeout has passed.

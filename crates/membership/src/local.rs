@@ -1,6 +1,7 @@
 //! This node, as all services see it.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -24,6 +25,7 @@ pub struct LocalNode {
     version: &'static str,
     host: Arc<Host>,
     member: OnceLock<Arc<Membership>>,
+    has_resumed: AtomicBool,
 }
 
 impl LocalNode {
@@ -36,13 +38,24 @@ impl LocalNode {
     /// Creates a node that is in no cluster yet.
     #[must_use]
     pub fn new(id: NodeId, version: &'static str, host: Arc<Host>) -> Self {
-        Self { id, version, host, member: OnceLock::new() }
+        Self { id, version, host, member: OnceLock::new(), has_resumed: AtomicBool::new(false) }
     }
 
     /// Returns the ID of this node.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.id
+    }
+
+    /// Returns whether this member is still resuming the machines that its last stop has saved.
+    #[must_use]
+    pub fn is_resuming(&self) -> bool {
+        self.member().is_ok() && !self.has_resumed.load(Ordering::Relaxed)
+    }
+
+    /// Notes that the saved machines run, apart from those that keep failing.
+    pub fn finish_resuming(&self) {
+        self.has_resumed.store(true, Ordering::Relaxed);
     }
 
     /// Returns the version of the program.

@@ -64,6 +64,10 @@ pub enum MachineRequest {
     ForgetEnded(MachineId),
     /// Respond once the receiver's replica has all committed log entries. The receiver must read log format 7.
     CatchUp,
+    /// Keep the receiver's copy of this paused machine as a checkpoint, if the given node fails while it resumes the machine.
+    WatchResume(MachineId, NodeId),
+    /// The resume of this machine has been answered.
+    EndWatch(MachineId),
 }
 
 impl Message for MachineRequest {

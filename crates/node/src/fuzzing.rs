@@ -1,8 +1,8 @@
 //! Bodies of the fuzz targets in `fuzz/`, which the tests also run on their corpora. They cover the parsers of untrusted input
 //! in this crate and assert invariants on accepted input.
 
-use agent::tunnel::Frame;
 use agent::protocol::{Exit, Failed, FromAgent, Outcome, Phase, Step, encode, receive};
+use agent::tunnel::Frame;
 pub use network::fuzzing::{dns, firewall};
 
 use super::offer::{About, Changes};

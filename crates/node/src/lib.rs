@@ -55,7 +55,7 @@ pub use data::{DataDirectory, DataError};
 pub use engine::Engine;
 pub use error::NodeError;
 pub use host::Host;
-pub use identity::clock::unix_ms;
+pub use identity::clock::{now_ms, unix_ms};
 pub use paging::{offer, pager};
 pub use registry::MachineGuard;
 pub use service::Service;

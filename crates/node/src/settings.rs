@@ -33,6 +33,8 @@ const PUBLISHED_MAX: usize = 16;
 /// Maximum number of private networks per machine, and of its aliases on each.
 const NETWORKS_MAX: usize = 8;
 const ALIASES_MAX: usize = 16;
+/// The smallest memory limit that a worker accepts.
+const REMAINING_LIMIT_MIN: u64 = 1 << 20;
 const FORKABLE_MODES: &str = "mount it read-only (NAME:/PATH:ro), or with private changes (NAME:/PATH:cow)";
 /// Lifetimes are capped at a century, so that the expiry time is representable as a date.
 const LIFETIME_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
@@ -138,6 +140,12 @@ pub struct Record {
     /// Size of the data in the image of a paused machine, in bytes. Older versions did not record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub saved_bytes: Option<u64>,
+    /// Time at which the paused machine is removed, in milliseconds since the Unix epoch.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub paused_until_unix_ms: Option<u64>,
+    /// Bytes of RAM that held data at the fork of a machine with a memory limit. Older versions did not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forked_ram_bytes: Option<u64>,
     /// Whether the machine was restored from a backup, and its earlier cluster may still resume it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_held: bool,
@@ -147,6 +155,21 @@ pub struct Record {
 }
 
 impl Record {
+    /// Returns the private memory that the machine may use after a resume or a move, from an image with `ram_bytes` of data.
+    ///
+    /// That image holds what the machine has written, so the whole limit would start again each time. As after a freeze, the two
+    /// together get twice the limit.
+    #[must_use]
+    pub fn remaining_limit(&self, ram_bytes: u64) -> Option<u64> {
+        let limit_bytes = self.limit_bytes?;
+        if limit_bytes >= self.memory_bytes {
+            return Some(limit_bytes);
+        }
+
+        let grown_bytes = ram_bytes.saturating_sub(self.forked_ram_bytes.unwrap_or(ram_bytes));
+        Some((2 * limit_bytes).saturating_sub(grown_bytes).max(REMAINING_LIMIT_MIN).min(limit_bytes))
+    }
+
     /// Returns the machine after which this one is named.
     #[must_use]
     pub fn namesake(&self) -> Namesake {

@@ -2,20 +2,31 @@
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
+use api::ErrorCode;
 use api::rules::expected_dirty;
 use catalog::{Executor, Hold, Scope};
 use control::State;
 use control::catalog::NamedImage;
+use control::catalog::plan::awaits_copies;
 use control::state::{ImageFacts, ImageKey, Sketch};
 use membership::peers::Message;
+use membership::peers::TRANSFER_TIMEOUT;
 use membership::{ClusterError, LocalNode};
+use membership::{Membership, OperationError};
 use node::engine::{EngineError, ErrorKind};
 use node::peers::HOLDERS_MAX;
 use node::service::HeldImage;
 use node::{Host, NodeError, Service};
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 use types::{Digest, FullName, NodeId};
+
+/// Time for which a request waits for copies. It ends before the timeout of a request that another node has forwarded.
+const COPIES_TIMEOUT: Duration = TRANSFER_TIMEOUT.saturating_sub(Duration::from_secs(30));
+const COPIES_POLL_MIN: Duration = Duration::from_millis(2);
+const COPIES_POLL_MAX: Duration = Duration::from_millis(200);
 
 /// Asks a node whether it has an intact copy of an image under this name.
 #[derive(Debug, Serialize, Deserialize)]
@@ -79,6 +90,31 @@ pub async fn fetch_image(host: &Host, state: &State, image: NamedImage, from: &[
         Err(NodeError::Engine(EngineError { kind: ErrorKind::NameTaken, .. })) => Ok(()),
         copied => copied,
     }
+}
+
+/// Waits until a template or a checkpoint of this node has its copies, so that it survives the loss of the node. Does not wait if
+/// no other node can take one, or outside a cluster.
+///
+/// # Errors
+/// [`ErrorCode::OutcomeUnknown`] after a timeout. The copies are then still being made.
+pub async fn wait_for_copies(local: &LocalNode, name: &FullName) -> Result<(), OperationError> {
+    let Ok(member) = local.member() else { return Ok(()) };
+    let began = Instant::now();
+    let mut state = member.read().await?;
+
+    while let Some(digest) = Membership::template(&state, name)
+        && awaits_copies(&state, &ImageKey { tenant: name.tenant.clone(), digest })
+    {
+        if began.elapsed() > COPIES_TIMEOUT {
+            let message = format!("{name} is saved on node {}, but lacks its copies on other nodes", member.name());
+            let remedy = "the nodes keep trying; `farfork store ls` shows the copies, and their logs the cause";
+            return Err(OperationError::new(ErrorCode::OutcomeUnknown, message, remedy));
+        }
+
+        tokio::time::sleep((began.elapsed() / 20).clamp(COPIES_POLL_MIN, COPIES_POLL_MAX)).await;
+        state = member.consensus.stale();
+    }
+    Ok(())
 }
 
 /// Returns the facts about an image that are reported to the cluster. Blocks, to read the manifest of a stored image.

@@ -20,7 +20,7 @@ const RECORDED_KIND: &str = "recorded-machine-1";
 /// Everything that is needed to record a saved machine as paused.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SavedMachine {
-    /// The fingerprint of the CA of the machine's cluster.
+    /// The fingerprint of the CA of the machine's cluster, or [`Self::no_authority`].
     pub authority: Digest,
     /// The ID that the node had when it saved the machine.
     pub node: NodeId,
@@ -35,6 +35,12 @@ pub struct SavedMachine {
 }
 
 impl SavedMachine {
+    /// Returns the authority of a machine that was saved outside a cluster. It continues in any cluster that its node joins.
+    #[must_use]
+    pub fn no_authority() -> Digest {
+        Digest::of(b"")
+    }
+
     /// Looks up a saved machine.
     #[must_use]
     pub fn find(store: &Store, id: MachineId) -> Option<Self> {
@@ -50,17 +56,19 @@ impl SavedMachine {
     /// Lists the saved machines of a node's present cluster, oldest first.
     #[must_use]
     pub fn unrecorded(local: &LocalNode) -> Vec<Self> {
-        let Ok(member) = local.member() else { return Vec::new() };
         let mut all = Self::all(local.store());
-        all.retain(|saved| saved.authority == member.authority_digest());
+        all.retain(|saved| saved.belongs_to(local));
         all
     }
 
     /// Looks up a saved machine of a node's present cluster.
     #[must_use]
     pub fn find_unrecorded(local: &LocalNode, id: MachineId) -> Option<Self> {
-        let member = local.member().ok()?;
-        Self::find(local.store(), id).filter(|saved| saved.authority == member.authority_digest())
+        Self::find(local.store(), id).filter(|saved| saved.belongs_to(local))
+    }
+
+    fn belongs_to(&self, local: &LocalNode) -> bool {
+        self.authority == Self::no_authority() || local.member().is_ok_and(|member| self.authority == member.authority_digest())
     }
 
     /// Returns whether a name in the store is the image of a saved machine.

@@ -22,6 +22,7 @@ use rmcp::service::{RequestContext, serve_directly};
 use rmcp::{ErrorData, RoleServer, ServerHandler};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::OnceCell;
 use tokio::sync::mpsc;
 use tokio::task::LocalSet;
 use tokio_util::task::TaskTracker;
@@ -34,7 +35,8 @@ use stdio::Stdio;
 use tools::Tools;
 
 const INSTRUCTIONS: &str = "Machines are isolated Linux microVMs. `fork` starts them from a template in milliseconds. To try \
-    several things from one state, `branch` a machine, `run` something in each child, and `keep` the best.";
+    several things from one state, `branch` a machine, `run` something in each child, and `keep` the best. \
+    A machine is paused when its lifetime ends; `resume` continues it.";
 /// Cache lifetime of the list of tools, which never changes while the server runs.
 const CACHE_MS: u64 = 3_600_000;
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,9 +53,12 @@ Examples:
   farfork mcp
   farfork --context agent mcp --lifetime 10m --network")]
 pub struct Arguments {
-    /// Lifetime of the machines that the agent forks
+    /// Time after which the machines that the agent forks are paused. A node outside a cluster cannot pause, and kills them
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = size::long_duration)]
     lifetime: Duration,
+    /// Time for which such a machine stays paused, and can be resumed, before it is removed
+    #[arg(long, value_name = "TIME", default_value = "7d", value_parser = size::long_duration)]
+    keep_paused: Duration,
     /// Connect those machines to their node's guest network. Without it, the agent can create and join only internal networks
     #[arg(long)]
     network: bool,
@@ -65,7 +70,7 @@ pub struct Arguments {
 
 pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<ExitCode, CliError> {
     let context = Context { client: context.client.clone(), output: context.output };
-    let server = Server { arguments: arguments.clone(), context, calls: TaskTracker::new() };
+    let server = Server { arguments: arguments.clone(), context, is_standalone: OnceCell::new(), calls: TaskTracker::new() };
     LocalSet::new().run_until(serve(server)).await
 }
 
@@ -100,6 +105,7 @@ async fn serve(server: Server) -> Result<ExitCode, CliError> {
 struct Server {
     arguments: Arguments,
     context: Context,
+    is_standalone: OnceCell<bool>,
     /// The tool calls in progress.
     calls: TaskTracker,
 }
@@ -144,7 +150,7 @@ impl ServerHandler for Server {
 
         let _in_progress = self.calls.token();
         let call = Call { cancellation: request.ct.clone(), ..Call::default() };
-        let tools = Tools { arguments: &self.arguments, context: &self.context };
+        let tools = Tools { arguments: &self.arguments, context: &self.context, is_standalone: &self.is_standalone };
         let outcome = with_progress(&request, &call, tools.call(&call, name, params.arguments.unwrap_or_default())).await;
 
         if call.cancellation.is_cancelled() {

@@ -7,7 +7,10 @@ use agent::client::files::{file_request, in_working_directory, is_relative, vari
 use agent::client::old_agents::keeping_owner;
 use agent::protocol::{FromAgent, ToAgent};
 use agent::sandbox::{DEFAULT_USER, FileOperation, VARIABLES};
+use api::ErrorCode;
 use api::client::Parsed;
+use api::rules::KEEP_PAUSED_LABEL;
+use api::wire::AtEnd;
 use api::wire::{
     AdoptRequest, BranchRequest, BuildStart, CheckpointRequest, Child, ClaimRequest, CopyGroupRequest, DiffRequest, Egress,
     EventKind, ForkAnswer, ForkRequest, ForkSource, KillRequest, LifetimeRequest, MachinesQuery, MergeRequest, MoveRequest,
@@ -15,6 +18,7 @@ use api::wire::{
 };
 use futures_util::StreamExt;
 use serde_json::{Map, Value, json};
+use tokio::sync::OnceCell;
 use types::MachineId;
 use types::time::milliseconds;
 
@@ -40,6 +44,8 @@ const RESULTS_TIMEOUT: Duration = Duration::from_secs(50);
 pub(super) struct Tools<'a> {
     pub(super) arguments: &'a Arguments,
     pub(super) context: &'a Context,
+    /// Whether the node is in no cluster, and so cannot pause.
+    pub(super) is_standalone: &'a OnceCell<bool>,
 }
 
 impl Tools<'_> {
@@ -84,13 +90,14 @@ impl Tools<'_> {
 
                 let cpu_millis =
                     cpu_limit.map(|cpus| limits::cpus(&cpus.to_string())).transpose().map_err(invalid_arguments)?;
+                let defaults = self.terms().await;
                 let mut terms = Terms {
-                    labels,
+                    labels: labels.into_iter().chain(defaults.labels.clone()).collect(),
                     egress: Egress::of_lists(allow, deny),
                     volumes: volumes.iter().map(|text| text.parse().map_err(invalid_arguments)).collect::<Result<_, _>>()?,
                     rate_limits: RateLimits { cpu_millis, ..RateLimits::default() },
                     networks: joins(&joined, &aliases),
-                    ..self.terms()
+                    ..defaults
                 };
                 let (sizes, limit_bytes) = (sizes(ram, vcpus, disk)?, bytes(memory_limit)?);
                 let preparing = builds::prepared(&context.client, template.clone(), sizes, pull, None, Verbosity::Quiet);
@@ -217,7 +224,7 @@ impl Tools<'_> {
         let members = branched.value.copies.iter().flat_map(|copy| &copy.members);
         let ids: Vec<String> = members.map(|member| member.machine.to_string()).collect();
 
-        let lifetime = LifetimeRequest { lifetime_ms: self.terms().lifetime_ms };
+        let lifetime = LifetimeRequest { lifetime_ms: Some(milliseconds(self.arguments.lifetime)) };
         let limiting = async {
             for id in &ids {
                 client.set_lifetime(id, &lifetime).await?;
@@ -248,8 +255,19 @@ impl Tools<'_> {
         Ok(json!({ "machines": machines, "failures": forked.failures }))
     }
 
-    fn terms(&self) -> Terms {
-        Terms { lifetime_ms: Some(milliseconds(self.arguments.lifetime)), ..Terms::default() }
+    /// Returns the lifetime of the agent's machines, and what happens at its end.
+    async fn terms(&self) -> Terms {
+        let mut terms = Terms { lifetime_ms: Some(milliseconds(self.arguments.lifetime)), ..Terms::default() };
+
+        let is_standalone = async || {
+            let paused = self.context.client.list_paused().await;
+            paused.is_err_and(|error| error.body().is_one_of(&[ErrorCode::NoCluster]))
+        };
+        if !self.is_standalone.get_or_init(is_standalone).await {
+            terms.at_end = AtEnd::Pause;
+            terms.labels.insert(KEEP_PAUSED_LABEL.to_owned(), self.arguments.keep_paused.as_secs().to_string());
+        }
+        terms
     }
 
     async fn kill(&self, ids: Vec<String>) -> Result<Value, CliError> {
@@ -292,7 +310,8 @@ impl Tools<'_> {
             true => Vec::new(),
             false => variables(&mut connect(machine, self.context).await?).await?,
         };
-        let request = BranchRequest { network: self.arguments.network, name, terms: self.terms(), ..BranchRequest::of(count) };
+        let request =
+            BranchRequest { network: self.arguments.network, name, terms: self.terms().await, ..BranchRequest::of(count) };
         let client = &self.context.client;
         let forked = client.branch(machine, &request).await?.value;
         let finishing = async {

@@ -10,6 +10,7 @@ use clap::Args;
 use futures_util::future::join_all;
 use membership::directory::lost_at_last_stop;
 use serde::Serialize;
+use server::daemon::StopRequest;
 
 use super::context;
 use super::error::UpError;
@@ -25,18 +26,22 @@ const COUNT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Stop the cluster that `farfork up` started
 ///
-/// Running machines are killed, unless the nodes have --on-stop preserve. Data is kept, including templates and paused machines. A node
-/// gets 60 s to exit, plus the time for preserving machines. Exits with 5 if a node had to be killed, or a machine could not be preserved.
+/// Running machines are saved, and the next `farfork up` resumes them. All data is kept. A node gets 60 s to exit, plus the time
+/// for saving machines. Exits with 5 if a node had to be killed, or a machine could not be preserved.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   farfork down
+  farfork down --kill                       # discard the running machines
   farfork down --data /tmp/five --purge     # and remove all of it")]
 pub struct DownArguments {
     /// Directory with the data of all nodes [default: as for `farfork up`]
     #[arg(long, value_name = "PATH")]
     data: Option<PathBuf>,
-    /// Remove all data as well
+    /// Kill the running machines instead of saving them
+    #[arg(long)]
+    kill: bool,
+    /// Kill them, and remove all data as well
     #[arg(long)]
     purge: bool,
 }
@@ -49,9 +54,9 @@ struct Down {
     /// Nodes that did not exit in time and were killed.
     killed: Vec<String>,
     is_purged: bool,
-    /// Number of machines that ran on nodes with `--on-stop kill`. `None` if one of those nodes did not respond.
+    /// Number of machines that were killed on request, or by `--on-stop kill`. `None` if one of those nodes did not respond.
     killed_machines: Option<u64>,
-    /// Machines that `--on-stop preserve` could not save.
+    /// Machines that could not be saved.
     lost_machines: Vec<Machine>,
 }
 
@@ -63,12 +68,19 @@ pub(in crate::cli) fn down(arguments: &DownArguments, output: Output) -> Result<
         && let Some(mut state) = directory.read()?
     {
         let _progress = Progress::start(format!("{} nodes: stop", state.nodes.len()));
-        let RunningNodes { killing, preserving } = RunningNodes::find(&state, &directory)?;
+        let request = if arguments.kill || arguments.purge { StopRequest::Kill } else { StopRequest::InPlace };
+        let RunningNodes { killing, preserving } = RunningNodes::find(&state, &directory, request)?;
         answer.killed_machines = count_machines(&killing);
 
         // A node keeps the losses of its last stop until it has told the voters. If they cannot be read, all losses count.
         let earlier_losses = losses_of(&preserving).unwrap_or_default();
 
+        for NodePaths { data, .. } in killing.iter().chain(&preserving) {
+            // Without its request, a node still preserves its machines.
+            if let Err(error) = request.write(data) {
+                stderr_line!("warning: cannot write to {}: {error}", data.display());
+            }
+        }
         let Stopped { names, killed } = state.stop(&directory, |_| true)?;
         answer.stopped = names.iter().map(ToString::to_string).collect();
         answer.killed = killed.iter().map(ToString::to_string).collect();
@@ -114,7 +126,7 @@ fn is_same_loss(one: &Machine, other: &Machine) -> bool {
     one.id == other.id && time_of(one) == time_of(other)
 }
 
-/// The running nodes, by their `--on-stop`.
+/// The running nodes, by what their stop does with machines.
 #[derive(Default)]
 struct RunningNodes {
     killing: Vec<NodePaths>,
@@ -122,11 +134,12 @@ struct RunningNodes {
 }
 
 impl RunningNodes {
-    fn find(state: &State, directory: &Directory) -> Result<Self, UpError> {
+    fn find(state: &State, directory: &Directory, request: StopRequest) -> Result<Self, UpError> {
         let mut running = Self::default();
         for node in &state.nodes {
             if node.runs()? {
-                let group = if node.preserve_timeout().is_some() { &mut running.preserving } else { &mut running.killing };
+                let preserves = request != StopRequest::Kill && node.preserve_timeout().is_some();
+                let group = if preserves { &mut running.preserving } else { &mut running.killing };
                 group.push(directory.node_paths(node));
             }
         }

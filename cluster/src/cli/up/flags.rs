@@ -46,7 +46,7 @@ pub(super) fn of_node(state: &State, index: usize, memory_bytes: u64) -> Vec<Str
         network.map(|_| GUEST_NAT.to_owned()),
         state.has_router.then(|| GUEST_ROUTER.to_owned()),
         // `down` reads these from the node's command line.
-        std::env::var("FARFORK_ON_STOP").ok().map(|action| format!("--on-stop={action}")),
+        Some(format!("--on-stop={}", std::env::var("FARFORK_ON_STOP").as_deref().unwrap_or("preserve"))),
         std::env::var("FARFORK_PRESERVE_TIMEOUT").ok().map(|time| format!("--preserve-timeout={time}")),
     ];
     let is_given = |flag: &String| given.iter().any(|(name, _)| flag.split('=').next() == Some(name));

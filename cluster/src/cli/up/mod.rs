@@ -52,7 +52,7 @@ const COUNT: u8 = 3;
 /// Commands and clients then use it, unless you have another context or a node at the default socket.
 ///
 /// Each node is a process with its own data, and keeps running after the command exits. After `farfork down`, the nodes restart
-/// with their data.
+/// with their data and their machines.
 ///
 /// Guests can have a network with internet access. As root with nftables, it is that of `farfork node --guest-nat`. Otherwise a new
 /// cluster gets `--guest-router`, which changes nothing on the host, and keeps it at later starts.

@@ -142,7 +142,10 @@ impl<'a> Nodes<'a> {
             self.wait_for_response(index).await?;
         }
         progress.say(format!("{count} nodes: agree"));
-        self.wait_for_all().await
+        self.wait_for_all().await?;
+
+        progress.say(format!("{count} nodes: resume machines"));
+        self.wait_for_machines().await
     }
 
     /// Stops the nodes that this process started.
@@ -342,6 +345,22 @@ impl<'a> Nodes<'a> {
             Ok(are_up.then(|| answer.nodes.into_iter().find_map(|row| row.cpu)))
         };
         self.cpu = self.poll_until("all nodes are up, and all voters vote", 0, request).await?;
+        Ok(())
+    }
+
+    /// Waits until the nodes have resumed the machines that `farfork down` has saved. They continue with that after a timeout.
+    async fn wait_for_machines(&mut self) -> Result<(), CliError> {
+        let request = async |client: &Client| Ok((!client.node().await?.value.counts.is_resuming).then_some(()));
+
+        for index in 0..self.state.nodes.len() {
+            match self.poll_until("the saved machines run", index, request).await {
+                Err(error) if matches!(error.downcast_ref(), Some(UpError::Timeout { .. })) => {
+                    stderr_line!("some machines are still being resumed; `farfork ls --paused` lists them");
+                    break;
+                }
+                resumed => resumed?,
+            }
+        }
         Ok(())
     }
 

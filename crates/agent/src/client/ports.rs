@@ -106,7 +106,9 @@ impl<E: From<GuestError> + Send + 'static> Ports<E> {
     /// [`GuestError::Failed`] if nothing listens on the port; other errors if the agent cannot be reached.
     pub async fn connect(&self, port: u16) -> Result<impl Stream + use<E>, E> {
         Ok(match self.open(port).await? {
-            Connection::Tunneled(channel) => PortStream::pumped(move |pipe, is_complete, dropped| pump(channel, pipe, is_complete, dropped)),
+            Connection::Tunneled(channel) => {
+                PortStream::pumped(move |pipe, is_complete, dropped| pump(channel, pipe, is_complete, dropped))
+            }
             Connection::Dialed(mut stream, permit) => PortStream::pumped(move |mut pipe, is_complete, _| async move {
                 let _permit = permit;
                 // Such an agent does not tell a reset from an orderly end.

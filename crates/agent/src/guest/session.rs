@@ -8,7 +8,7 @@ use vsock::VsockStream;
 use super::controls::Inbox;
 use super::response::{failed, refused, respond};
 use super::volumes::Fill;
-use super::{Guest, build, commands, compare, ports, entries, etc, exec, files, gate, identity, log, programs, workload};
+use super::{Guest, build, commands, compare, entries, etc, exec, files, gate, identity, log, ports, programs, workload};
 use crate::compare::CompareRequest;
 use crate::protocol::{
     FrameError, FromAgent, LONG_MAX, Phase, REVISION, ToAgent, VERSION, decode, receive, receive_pieces, send,

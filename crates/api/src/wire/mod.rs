@@ -311,6 +311,9 @@ pub struct CountsAnswer {
     pub ended: u64,
     /// Number of images that have an ID.
     pub images: u64,
+    /// Whether the node is still resuming the machines that its last stop has saved.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_resuming: bool,
 }
 
 /// Response to a request that was rejected or failed.

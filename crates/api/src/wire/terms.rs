@@ -19,7 +19,8 @@ pub struct Terms {
     /// Lifetime of each machine, in milliseconds; unlimited by default.
     #[schema(minimum = 1)]
     pub lifetime_ms: Option<u64>,
-    /// Action when the lifetime expires; `kill` by default.
+    /// Action when the lifetime expires; `kill` by default. A machine that this has paused stays until it is removed, or for as many
+    /// seconds as its label `farfork.keep-paused` says.
     pub at_end: AtEnd,
     /// Restrictions on each machine's internet access. With `network` this needs a node with `--guest-router` or
     /// `--guest-nat`. Without `network`, machines that have a network interface are connected on such nodes, and others run

@@ -9,16 +9,13 @@ use uuid::Uuid;
 use super::CommandResult;
 use crate::clock::Tick;
 use crate::command::{CommandResponse, Refusal};
-use crate::state::history::CHECKPOINTS_MAX;
+use crate::state::history::{CHECKPOINT_BYTES_MAX, CHECKPOINTS_MAX, MACHINE_CHECKPOINTS_MAX};
 use crate::state::{Checkpoint, Claim, Handover, HandoverStage, Histories, HistoryStep, State};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const CHECKPOINT_TERM: Duration = DAY.saturating_mul(7);
 const CLAIM_TERM: Duration = DAY.saturating_mul(30);
 const HANDOVER_TERM: Duration = DAY;
-/// Limits on checkpoints: for each machine, and on the total size of a tenant's records.
-const MACHINE_CHECKPOINTS_MAX: usize = 32;
-const CHECKPOINT_BYTES_MAX: usize = 32 << 20;
 /// Number of handovers beyond which the oldest settled ones are dropped.
 const HANDOVERS_MAX: usize = 1024;
 

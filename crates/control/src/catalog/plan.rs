@@ -20,7 +20,7 @@ use types::{Digest, FullName, NodeId, Tenant};
 use uuid::Uuid;
 
 use super::{Catalog, Content, File, Kind, NamedImage, Object, Placement, names};
-use crate::state::{Histories, Life, OutputGroup, State};
+use crate::state::{Histories, ImageKey, Life, OutputGroup, State};
 use crate::timing::Timing;
 
 /// Time for which a surplus copy stays. The node that has just come back may fail again.
@@ -168,6 +168,23 @@ pub fn awaited_copies(state: &State, id: NodeId) -> Vec<Object> {
     objects
 }
 
+/// Returns whether an image still lacks a copy that some node is able to make.
+#[must_use]
+pub fn awaits_copies(state: &State, key: &ImageKey) -> bool {
+    let catalog = Catalog::of(state);
+    catalog.object_with(key).is_some_and(|object| {
+        catalog.sources(&object).len() < catalog.wanted_copies(&object)
+            && is_recorded_when_copied(state, &object)
+            && !catalog.placement(&object).copiers.is_empty()
+    })
+}
+
+/// Returns whether a checkpoint was made after the last restart of any node, so that none has a copy to announce.
+fn is_new_checkpoint(state: &State, image: &NamedImage) -> bool {
+    let checkpoint = names::checkpoint_id(&image.name.name).and_then(|id| state.histories.checkpoints.get(&id));
+    checkpoint.is_some_and(|checkpoint| state.nodes.values().all(|node| node.registered <= checkpoint.at))
+}
+
 /// Further copies of an image that reserves memory are not announced, so nobody can tell whether they exist.
 fn is_recorded_when_copied(state: &State, object: &Object) -> bool {
     !matches!(&object.content, Content::Template(image) if !state.images[&image.key()].facts.is_stored())
@@ -220,7 +237,11 @@ impl Planner<'_> {
             Content::Template(_) if self.catalog.must_save(object, &placement.keepers, self.id) => {
                 return self.add(Action::Save(image.clone()), self.sources(object), self.delay);
             }
-            Content::Template(_) if self.catalog.is_on_stopping_nodes(object) => self.copy_delay(object, placement),
+            Content::Template(_)
+                if self.catalog.is_on_stopping_nodes(object) || is_new_checkpoint(self.catalog.state, image) =>
+            {
+                self.copy_delay(object, placement)
+            }
             Content::Template(_) => self.copy_delay(object, placement).map(|delay| delay + self.delay),
             _ if object.holders.contains(&self.id) => Some(Duration::ZERO),
             _ => self.copy_delay(object, placement),

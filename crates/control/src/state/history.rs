@@ -14,7 +14,11 @@ use crate::clock::Tick;
 const LINEAGE_CLAIMS_MAX: usize = 1000;
 const CLAIMS_MAX: usize = 20_000;
 /// Maximum number of checkpoints of a tenant, including the states of branches and merges.
-pub(crate) const CHECKPOINTS_MAX: usize = 4096;
+pub const CHECKPOINTS_MAX: usize = 4096;
+/// Maximum total size of the records of a tenant's checkpoints.
+pub const CHECKPOINT_BYTES_MAX: usize = 32 << 20;
+/// Maximum number of checkpoints of a machine.
+pub const MACHINE_CHECKPOINTS_MAX: usize = 32;
 /// Number of a tenant's checkpoints beyond which the states of merges are dropped. The margin to [`CHECKPOINTS_MAX`] absorbs
 /// concurrent additions.
 const CHECKPOINTS_WITH_MERGES_MAX: usize = CHECKPOINTS_MAX - 256;

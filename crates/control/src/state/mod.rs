@@ -23,7 +23,10 @@ use types::{Digest, Epoch, Name, NodeId};
 
 use crate::clock::Tick;
 use crate::command::CommandResponse;
-pub use history::{Checkpoint, Claim, ClaimKey, Handover, HandoverStage, Histories, HistoryStep};
+pub use history::{
+    CHECKPOINT_BYTES_MAX, CHECKPOINTS_MAX, Checkpoint, Claim, ClaimKey, Handover, HandoverStage, Histories, HistoryStep,
+    MACHINE_CHECKPOINTS_MAX,
+};
 pub use image::{Hold, Holder, Image, ImageFacts, ImageKey};
 pub use indexes::{Images, Jobs, Keys, Templates};
 pub use job::{About, Job, JobId, JobSpec, OutputGroup, Spread, Work};

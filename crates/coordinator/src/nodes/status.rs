@@ -42,7 +42,12 @@ impl Nodes {
             network,
             memory,
             pool: pool.collect(),
-            counts: CountsAnswer { running: counts.running as u64, ended: counts.ended as u64, images: counts.images as u64 },
+            counts: CountsAnswer {
+                running: counts.running as u64,
+                ended: counts.ended as u64,
+                images: counts.images as u64,
+                is_resuming: self.local.is_resuming(),
+            },
             cpu: Some((&cpu).into()),
         })
     }

@@ -2,17 +2,14 @@
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::time::Duration;
 
-use agent::tunnel::Reach;
 use agent::client::ports::{Ports, listen};
-use tokio::net::{TcpListener, TcpStream};
+use agent::tunnel::Reach;
 use tokio::task::JoinSet;
 
 use crate::container_record::{Container, Port};
 use crate::engine::{Engine, Local};
 use crate::error::{Error, Result};
-use crate::guest;
 
 /// Serves the ports of a running container that this socket has not started, unless another socket on this host has them.
 pub(super) async fn take_over(engine: &Arc<Engine>, container: &Container, local: &Local) -> Result<()> {

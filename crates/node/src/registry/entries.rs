@@ -30,6 +30,8 @@ pub struct Machine {
     pub created: SystemTime,
     /// Limit on the machine's private memory in bytes, if any.
     pub limit_bytes: Option<u64>,
+    /// Bytes of RAM that held data at its fork. Only a machine with a limit has this.
+    pub forked_ram_bytes: Option<u64>,
     /// Private memory in bytes that capacity accounting assumes for the machine.
     pub claim_bytes: u64,
     /// The reason why the machine was started.
@@ -120,6 +122,8 @@ impl Machine {
             paused_with: None,
             history: None,
             saved_bytes: None,
+            paused_until_unix_ms: None,
+            forked_ram_bytes: self.forked_ram_bytes,
             is_held: false,
             written_versions: std::collections::BTreeMap::new(),
         }

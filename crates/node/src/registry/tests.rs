@@ -20,6 +20,7 @@ fn machine(id: MachineId) -> Machine {
         parent: None,
         created: identity::clock::wall(),
         limit_bytes: None,
+        forked_ram_bytes: None,
         offline_egress: None,
         private_address: None,
         original: None,

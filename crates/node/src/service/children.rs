@@ -79,7 +79,7 @@ impl Machines {
         let fork = Fork { since: began, children: u32::try_from(ids.len()).unwrap_or(u32::MAX) };
         let mut failures = Vec::new();
         let mut options = ForkOptions {
-            limit_bytes: spec.limit_bytes,
+            limit_bytes: spec.settings.was.as_ref().map_or(spec.limit_bytes, |was| was.remaining_limit(image.facts.ram_bytes)),
             written_volumes: &spec.settings.written_volumes,
             ..ForkOptions::default()
         };
@@ -231,6 +231,7 @@ impl Machines {
             parent: was.map_or(inheritance.map(|of| of.parent).or(frozen), |was| was.parent),
             created: was.map_or_else(::identity::clock::wall, |was| UNIX_EPOCH + Duration::from_millis(was.created_unix_ms)),
             limit_bytes: spec.limit_bytes,
+            forked_ram_bytes: spec.limit_bytes.and(was.and_then(|was| was.forked_ram_bytes).or(Some(image.facts.ram_bytes))),
             claim_bytes,
             purpose: spec.settings.purpose,
             name: spec.settings.name.clone(),

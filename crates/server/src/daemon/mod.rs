@@ -9,8 +9,10 @@ mod monitor;
 mod network;
 mod node;
 mod settings;
+mod stop_request;
 
 pub use self::error::StartError;
 pub use self::network::capacity;
 pub use self::node::run;
 pub use self::settings::{CertificateFiles, GatewaySettings, HttpsSettings, LogFormat, Settings};
+pub use stop_request::StopRequest;

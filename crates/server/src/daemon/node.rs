@@ -7,6 +7,7 @@ use ::node::audit::Audit;
 use ::node::cpu::default_model;
 use ::node::{DataDirectory, Service};
 use builds::BuildSettings;
+use machines::shutdown::Destination;
 use rustix::fs::Mode;
 use rustix::process::{Resource, Rlimit};
 use sd_notify::NotifyState;
@@ -15,6 +16,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use super::error::StartError;
 use super::network::{self, Parts};
 use super::settings::Settings;
+use super::stop_request::StopRequest;
 use super::{bucket, gateway, https, log, monitor};
 use crate::app::{App, HttpsEndpoint, Limits};
 use crate::peers::{ForMembers, ForPeers};
@@ -43,6 +45,8 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
     settings.cores.into_iter().for_each(|cores| ::node::cores::set(cores.into()));
     let data = DataDirectory::open(&settings.data)?;
     let socket = Socket::bind(&settings.socket)?;
+    // A request may be left from a stop that did not happen.
+    StopRequest::take(data.path());
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .max_blocking_threads(512 + 8 * ::node::cores::count())
         .enable_all()
@@ -62,9 +66,6 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
     let service = Service::start(engine, Some(network));
     if cluster.is_none() && !settings.labels.is_empty() {
         tracing::warn!("--node-label has no effect: this node is not in a cluster");
-    }
-    if cluster.is_none() && settings.preserve_timeout.is_some() {
-        tracing::warn!("--on-stop preserve has no effect: this node is not in a cluster");
     }
     let capacity = network::capacity(settings.machine_memory_bytes);
     if cluster.is_some() || settings.machine_memory_bytes.is_some() {
@@ -113,6 +114,7 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
         crate::guest_claims::start(app.services());
         crate::secret_proxy::start(app.services());
         app.services().metering.start_metering(data.path().join("usage"));
+        app.services().shutdown.resume_standalone().await;
         if let Some(gateway) = gateway {
             tokio::spawn(gateway.serve(app.gateway()));
         }
@@ -129,8 +131,13 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
         // The API is served meanwhile, since other nodes and clients follow the machines through it.
         let stopping = async {
             stop.first().await;
+            let destination = match StopRequest::take(data.path()) {
+                Some(StopRequest::Kill) => return,
+                Some(StopRequest::InPlace) => Destination::InPlace,
+                None => Destination::Anywhere,
+            };
             if let Some(timeout) = settings.preserve_timeout {
-                lost = services.shutdown.preserve_machines(timeout).await;
+                lost = services.shutdown.preserve_machines(timeout, destination).await;
             }
         };
         let served = serve(socket, https, app, access, stopping).await;

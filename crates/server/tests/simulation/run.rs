@@ -220,7 +220,11 @@ async fn fault(world: Arc<World>, host: usize) {
         12.. => {
             world.event("stop", host, "");
             let preserve = |process: Arc<Process>| async move {
-                process.services.shutdown.preserve_machines(Duration::from_secs(20)).await;
+                process
+                    .services
+                    .shutdown
+                    .preserve_machines(Duration::from_secs(20), machines::shutdown::Destination::Anywhere)
+                    .await;
                 // The destination of an abandoned move may take the machine, and then fail.
                 for saved in SavedMachine::all(&process.engine.store) {
                     process.world.update(saved.record.id, |machine| machine.may_be_lost |= saved.was_moving);

@@ -203,7 +203,7 @@ pub(super) async fn evacuate(process: Arc<Process>) -> Outcome {
     until_full(&process).await?;
     let host = host_of(world, ids[0])?;
     let stopping = world.process(host).run(|process| async move {
-        process.services.shutdown.preserve_machines(Duration::from_secs(60)).await;
+        process.services.shutdown.preserve_machines(Duration::from_secs(60), machines::shutdown::Destination::Anywhere).await;
         Ok(())
     });
     after_tasks_end(world, stopping).await?;

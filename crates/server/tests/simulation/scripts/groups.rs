@@ -58,7 +58,7 @@ pub(super) async fn stay_together(world: &Arc<World>, host: usize) -> Outcome {
     }
     write(world, ids[2]).await?;
     let stop = |process: Arc<Process>| async move {
-        let lost = process.services.shutdown.preserve_machines(STOP_TIMEOUT).await;
+        let lost = process.services.shutdown.preserve_machines(STOP_TIMEOUT, machines::shutdown::Destination::Anywhere).await;
         if lost.is_empty() { Ok(()) } else { Err(format!("the stop has lost {lost:?}")) }
     };
     world.process(home).run(stop).await?;

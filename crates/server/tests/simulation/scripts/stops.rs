@@ -192,6 +192,9 @@ async fn stop(process: Arc<Process>, id: MachineId, cut: Cut) -> Outcome {
         world.hosts.lock()[process.host].side = true;
     };
 
-    let ((), lost) = tokio::join!(cutting, process.services.shutdown.preserve_machines(STOP_TIMEOUT));
+    let ((), lost) = tokio::join!(
+        cutting,
+        process.services.shutdown.preserve_machines(STOP_TIMEOUT, machines::shutdown::Destination::Anywhere)
+    );
     if lost.is_empty() { Ok(()) } else { Err(format!("{cut:?}: the stop has lost {lost:?}")) }
 }
