@@ -1,5 +1,6 @@
 //! Packs and unpacks tar archives for copying into and out of a guest.
 
+pub mod attributes;
 mod metered;
 mod pack;
 

@@ -1,7 +1,7 @@
 //! A directory of this guest as a tree. Other file systems that are mounted within it are not part of it, except for the
 //! volumes that it is given.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
@@ -20,9 +20,7 @@ use super::journal::Journal;
 use super::tree::{
     CONTENT_BYTES_MAX, Changed, Node, Range, Request, Response, Tree, TreePath, ancestors, at, is_valid, volume_of,
 };
-
-/// Linux's limit on the value of an extended attribute, and on the list of their names.
-const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
+use crate::archive::attributes;
 
 /// A directory of this guest.
 pub(crate) struct Local<'a> {
@@ -194,7 +192,7 @@ fn stat(root: &Path, path: &[u8], is_entered: bool) -> io::Result<Option<Node>> 
         Ok(Some(Node {
             mode: found.stx_mode.into(),
             owner: (found.stx_uid, found.stx_gid),
-            attributes: attributes(&location)?,
+            attributes: attributes::read(&location)?,
             size,
             target,
             inode: found.stx_ino,
@@ -203,17 +201,4 @@ fn stat(root: &Path, path: &[u8], is_entered: bool) -> io::Result<Option<Node>> 
         }))
     };
     Ok(unless_gone(describe()).map_err(|error| at(path, error))?.flatten())
-}
-
-fn attributes(location: &Path) -> io::Result<BTreeMap<Vec<u8>, Vec<u8>>> {
-    if matches!(rustix::fs::llistxattr(location, &mut [0_u8; 0][..]), Ok(0) | Err(Errno::NOTSUP)) {
-        return Ok(BTreeMap::new());
-    }
-    let (mut names, mut value) = (vec![0_u8; ATTRIBUTE_BYTES_MAX], vec![0_u8; ATTRIBUTE_BYTES_MAX]);
-    let len = rustix::fs::llistxattr(location, &mut names[..])?;
-    let read = |name: &[u8]| {
-        let len = rustix::fs::lgetxattr(location, name, &mut value[..])?;
-        Ok((name.to_vec(), value[..len].to_vec()))
-    };
-    names[..len].split(|byte| *byte == 0).filter(|name| !name.is_empty()).map(read).collect()
 }

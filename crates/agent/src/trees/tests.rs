@@ -428,3 +428,21 @@ fn corrupt_responses_cause_no_panic_and_no_partial_merge() {
     }
     assert!(failures > 200, "only {failures} merges noticed the corruption");
 }
+
+#[test]
+fn extended_attributes_are_compared_and_merged() {
+    let base = files(&[("/had", "1"), ("/only", "1")]);
+    let sides = Sides::new([&base, &base, &files(&[("/had", "22"), ("/new", "1"), ("/only", "1")])]);
+    for (side, name) in [(0, "had"), (1, "had"), (2, "had"), (2, "new"), (2, "only")] {
+        if rustix::fs::lsetxattr(sides.roots[side].join(name), "user.k", b"v", rustix::fs::XattrFlags::empty()).is_err() {
+            return println!("SKIPPED: the temporary directory has no extended attributes");
+        }
+    }
+
+    assert!(sides.merge(None).is_empty());
+    for name in ["had", "new", "only"] {
+        let mut value = [0_u8; 1];
+        rustix::fs::lgetxattr(sides.roots[1].join(name), "user.k", &mut value[..]).unwrap();
+        assert_eq!(&value, b"v", "{name}");
+    }
+}
