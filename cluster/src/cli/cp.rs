@@ -1,16 +1,19 @@
 //! `farfork cp`.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, Permissions};
 use std::io::{self, BufReader, Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};
 use std::process::ExitCode;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use agent::archive::{Metered, pack, unpack_entry};
+use agent::archive::{Accepts, Metered, Missing, Omission, attributes, unpack_stripped, write_copy};
+use agent::client::old_agents;
 use agent::protocol::{Failed, FromAgent, PIECE, ToAgent};
-use agent::sandbox::{FileOperation, FileOrder};
+use agent::sandbox::{FileOperation, FileOrder, Stat};
 use clap::Args;
 use rustix::io::Errno;
 use tokio::io::AsyncWriteExt;
@@ -35,15 +38,22 @@ const CHUNKS_BUFFERED: usize = 8;
 /// map), in bytes.
 const SPARSE_MAX: u64 = 1 << 40;
 const METADATA_MAX: u64 = 16 << 20;
-/// Maximum number of copied directories whose mode denies access to their owner. These modes are remembered and applied only
-/// after the copy.
-const CLOSED_MAX: usize = 1 << 20;
+/// Maximum number of directories in a copy from a machine. Their modes and times are remembered, and applied after the copy.
+const DIRECTORIES_MAX: usize = 1 << 20;
+/// Maximum number of skipped files that are named.
+const SKIPPED_MAX: usize = 1000;
+/// The only extended attributes that a guest may set here. The others grant capabilities or access.
+const ATTRIBUTE_NAMESPACE: &str = "user.";
 
 /// Copy files and directories to or from a machine
 ///
-/// If the destination is a directory, the source is copied into it; otherwise it is the path of the copy. Modes and times are
+/// If the destination is a directory, the source is copied into it; otherwise it is the path of the copy. A source of the form
+/// `DIR/.` stands for the contents of DIR. Modes, times, hard links and extended attributes are
 /// preserved. New files belong to root in a machine, and to you here. A symbolic link given as the source is followed; links inside a directory are copied as links. A guest
 /// can never cause writes outside the destination directory.
+///
+/// Sockets, pipes and devices cannot be copied, and of a guest's extended attributes only those named `user.*`. Each is named on
+/// stderr, and the exit status is then 5. The copy fails if a file changes meanwhile, unless it only grows.
 ///
 /// A file is replaced only once its copy is complete. It keeps its owner and mode, and becomes executable if the source is.
 ///
@@ -54,6 +64,7 @@ const CLOSED_MAX: usize = 1 << 20;
 #[command(after_help = "\
 Examples:
   farfork cp ./data a:/srv             # /srv/data in the machine
+  farfork cp . a:/repo                 # the contents of this directory
   farfork cp a:/var/log/run.log a.log")]
 pub struct Arguments {
     /// Source: PATH, or MACHINE:PATH
@@ -68,6 +79,31 @@ pub struct Arguments {
 enum Location {
     Local(PathBuf),
     Guest { id: String, path: String },
+}
+
+/// The messages of a copy that has run to its end.
+#[derive(Debug, Default)]
+struct Outcome {
+    note: Option<String>,
+    /// The first files that are missing or incomplete, each with the reason.
+    skipped: Vec<String>,
+    skipped_count: usize,
+}
+
+/// A copied directory, with the mode and the time that it gets once its contents are there.
+struct Directory {
+    path: PathBuf,
+    permissions: Permissions,
+    modified: SystemTime,
+}
+
+impl Outcome {
+    fn skip(&mut self, message: String) {
+        self.skipped_count += 1;
+        if self.skipped.len() < SKIPPED_MAX {
+            self.skipped.push(message);
+        }
+    }
 }
 
 impl Location {
@@ -86,30 +122,32 @@ impl Location {
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
     let progress = Progress::start("copying".to_owned());
-    match (arguments.from, arguments.to) {
-        (Location::Local(from), Location::Guest { id, path }) => {
-            let notes = put(&from, &id, path, context).await?;
-            drop(progress);
-            for note in notes {
-                stderr_line!("{}", output::one_line(&note));
-            }
-        }
-        (Location::Guest { id, path }, Location::Local(to)) => {
-            get(&id, path, to, context).await?;
-            drop(progress);
-        }
+    let outcome = match (arguments.from, arguments.to) {
+        (Location::Local(from), Location::Guest { id, path }) => put(&from, &id, path, context).await?,
+        (Location::Guest { id, path }, Location::Local(to)) => get(&id, path, to, context).await?,
         _ => {
             return Err(CliError::Usage {
                 message: "exactly one of source and destination must be in a machine".to_owned(),
                 remedy: "write the path in the machine as MACHINE:/PATH".to_owned(),
             });
         }
+    };
+    drop(progress);
+
+    if let Some(note) = &outcome.note {
+        stderr_line!("note: {}", output::one_line(note));
     }
-    Ok(types::ExitCode::Ok.into())
+    for message in &outcome.skipped {
+        stderr_line!("skipped {}", output::one_line(message));
+    }
+    if outcome.skipped_count > outcome.skipped.len() {
+        stderr_line!("skipped {} more", outcome.skipped_count - outcome.skipped.len());
+    }
+    Ok(if outcome.skipped_count == 0 { types::ExitCode::Ok } else { types::ExitCode::Partial }.into())
 }
 
-/// Copies into a machine, and returns notes for the user about skipped files and a replaced link.
-async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<Vec<String>, CliError> {
+/// Copies into a machine.
+async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<Outcome, CliError> {
     let input = |source| CliError::Input { file: from.to_owned(), source };
     if from.exists() && !from.is_file() && !from.is_dir() {
         return Err(CliError::Usage {
@@ -121,10 +159,13 @@ async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<V
     let mut guest = guest::connect(id, context).await?;
     let is_directory = source.is_dir();
 
-    let mut notes = Vec::new();
+    let has = guest.capabilities().await?;
+    let accepts = Accepts { holes: true, links_and_attributes: has.complete_copies, special_files: false };
+
+    let mut outcome = Outcome::default();
     let copy = renamed(&mut guest, &path, is_directory).await?;
     if !is_directory && copy.as_ref().is_some_and(|copy| copy.is_link) {
-        notes.push(format!("note: replaced the symbolic link {path}; its target is unchanged"));
+        outcome.note = Some(format!("replaced the symbolic link {path}; its target is unchanged"));
     }
     let (path, name) = copy.map_or((path, name), |copy| (copy.directory, copy.name));
 
@@ -132,11 +173,10 @@ async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<V
     let midway = |error: CliError| failed_midway(error, is_directory);
     let (report, skipped) = oneshot::channel();
     let mut chunks = upload::stream(move |body| {
-        let mut builder = tar::Builder::new(body);
-        let skipped = pack(&mut builder, source, name, true)?;
+        let omissions = write_copy(body, source, name, accepts)?;
         // The receiver is gone only if the copy has already failed.
-        let _ = report.send(skipped);
-        builder.finish()
+        let _ = report.send(omissions);
+        Ok(())
     });
     let packed = loop {
         match chunks.recv().await.transpose() {
@@ -146,14 +186,19 @@ async fn put(from: &Path, id: &str, path: String, context: &Context) -> Result<V
         }
     };
     guest.sender.send(&ToAgent::DataEnd).await.map_err(|error| midway(error.into()))?;
-    let answer = guest.receiver.receive().await;
-    let skipped: Vec<PathBuf> = packed.map_err(input).map_err(midway)?;
+    let answer = loop {
+        match guest.receiver.receive().await {
+            Ok(FromAgent::Warning(message)) => outcome.skip(message),
+            last => break last,
+        }
+    };
+    let omissions: Vec<Omission> = packed.map_err(input).map_err(midway)?;
     match answer {
         Ok(FromAgent::Done) => {
-            for file in skipped {
-                notes.push(format!("skipped {}: it is a socket, a pipe or a device", file.display()));
+            for omission in omissions {
+                outcome.skip(omission.to_string());
             }
-            Ok(notes)
+            Ok(outcome)
         }
         Ok(_) => Err(midway(GuestError::Unexpected.into())),
         // The agent sends this text for every destination that is not a directory.
@@ -226,22 +271,31 @@ async fn is_blocked_by_file(guest: &mut guest::Guest, path: &str) -> bool {
 /// Returns the resolved source and its name in the machine. A symbolic link is followed but keeps its own name.
 fn source_of(from: &Path) -> io::Result<(PathBuf, PathBuf)> {
     let source = from.canonicalize()?;
+    if is_contents(from.as_os_str().as_encoded_bytes()) {
+        return Ok((source, ".".into()));
+    }
     let name = from.file_name().or(source.file_name()).map_or_else(|| "root".into(), PathBuf::from);
     Ok((source, name))
 }
 
-async fn get(id: &str, path: String, to: PathBuf, context: &Context) -> Result<(), CliError> {
+/// Whether a source stands for the contents of a directory, as in `cp` and `docker cp`. `Path` drops a final `.`.
+fn is_contents(source: &[u8]) -> bool {
+    matches!(source.rsplit(|byte| *byte == b'/').find(|name| !name.is_empty()), Some(b"."))
+}
+
+async fn get(id: &str, path: String, to: PathBuf, context: &Context) -> Result<Outcome, CliError> {
     let output = |source| CliError::Write { file: to.clone(), source };
     let destination = Destination::of(&to).map_err(output)?;
     let mut guest = guest::connect(id, context).await?;
     let name = requested_name(&path);
-    let path = follow_source(&mut guest, path).await?;
+    let strips_root = is_contents(path.as_bytes());
+    let path = if strips_root { path } else { follow_source(&mut guest, path).await? };
 
     let target = match destination {
         Destination::Path(target) if !to.is_dir() => target,
         // The copy of a link's target gets the link's name.
         Destination::Path(directory) if requested_name(&path) != name => directory.join(name),
-        destination => return get_into(guest, path, &to, destination).await,
+        destination => return get_into(guest, path, &to, destination, strips_root).await,
     };
     let parent = target.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     if (to.as_os_str().as_encoded_bytes().ends_with(b"/") && !to.is_dir()) || !parent.is_dir() {
@@ -254,15 +308,16 @@ async fn get(id: &str, path: String, to: PathBuf, context: &Context) -> Result<(
     // The copy arrives under its own name, and is renamed once it is complete.
     let staging = tempfile::Builder::new().prefix(".farfork-").tempdir_in(parent).map_err(output)?;
     let copy = staging.path().join(requested_name(&path));
-    let received = get_into(guest, path, staging.path(), Destination::Path(staging.path().to_owned())).await;
-    received.map_err(|error| if let CliError::PartialCopy(cause) = error { *cause } else { error })?;
+    let received = get_into(guest, path, staging.path(), Destination::Path(staging.path().to_owned()), false).await;
+    let outcome = received.map_err(|error| if let CliError::PartialCopy(cause) = error { *cause } else { error })?;
     if let Ok(old) = target.symlink_metadata()
         && old.is_file()
         && copy.symlink_metadata().is_ok_and(|new| new.is_file())
     {
         fs::File::open(&copy).and_then(|new| agent::archive::inherit(&new, &old)).map_err(output)?;
     }
-    fs::rename(&copy, &target).map_err(output)
+    fs::rename(&copy, &target).map_err(output)?;
+    Ok(outcome)
 }
 
 /// Returns the path to request for a source that may be a symbolic link, which the agent would pack as a link.
@@ -296,31 +351,89 @@ fn requested_name(path: &str) -> OsString {
     Path::new(path).file_name().map_or_else(|| "root".into(), ToOwned::to_owned)
 }
 
-/// Copies out of a machine into the directory or stream `to`.
-async fn get_into(mut guest: guest::Guest, path: String, to: &Path, destination: Destination) -> Result<(), CliError> {
+/// Copies out of a machine into the directory or stream `to`. With `strips_root`, only the contents of `path` are copied.
+async fn get_into(
+    mut guest: guest::Guest,
+    path: String,
+    to: &Path,
+    destination: Destination,
+    strips_root: bool,
+) -> Result<Outcome, CliError> {
     let output = |source| CliError::Write { file: to.to_owned(), source };
     // Unpack only the file or directory with the requested name, whatever else the guest sends.
     let requested = requested_name(&path);
-    let copy = to.join(&requested);
-    let request = agent::client::old_agents::archive_request(&mut guest, path).await?;
+    let copy = if strips_root { to.to_owned() } else { to.join(&requested) };
+    let before = list_for_old_agent(&mut guest, &path).await?;
+
+    let request = old_agents::archive_request(&mut guest, path.clone()).await?;
     guest.sender.send(&request).await?;
     let (reader, mut writer) = tokio::io::duplex(CHUNKS_BUFFERED * PIECE);
     let archive = BufReader::with_capacity(PIECE, SyncIoBridge::new(reader));
     let unpacking = tokio::task::spawn_blocking(move || match destination {
-        Destination::Path(into) => unpack(archive, &requested, &into),
-        Destination::Stream(stream) => unpack_file(archive, stream),
+        Destination::Path(into) => unpack(archive, &requested, &into, strips_root),
+        Destination::Stream(stream) => unpack_file(archive, stream).map(|()| Outcome::default()),
     });
+
+    let mut of_guest = Outcome::default();
+    let mut is_unpacking = true;
+    let mut trailing_bytes = 0;
     let received = loop {
-        match guest.receiver.next_piece().await {
-            Ok(Some(piece)) if writer.write_all(&piece).await.is_ok() => {}
+        match guest.receiver.receive().await {
+            Ok(FromAgent::Data(piece)) if is_unpacking => is_unpacking = writer.write_all(&piece).await.is_ok(),
+            // Unpacking stops before the zeros that end an archive, and the guest's verdict follows those.
+            Ok(FromAgent::Data(piece)) if trailing_bytes < PIECE => trailing_bytes += piece.len().max(1),
             // If unpacking has failed, its error is reported below.
-            last => break last.map(drop),
+            Ok(FromAgent::Data(_) | FromAgent::Done) => break Ok(()),
+            Ok(FromAgent::Warning(message)) => of_guest.skip(message),
+            Ok(_) => break Err(GuestError::Unexpected),
+            Err(error) => break Err(error),
         }
     };
     drop(writer);
     let unpacked = unpacking.await.map_err(io::Error::other).and_then(|unpacked| unpacked);
     let result = received.map_err(CliError::from).and(unpacked.map_err(output));
-    result.map_err(|error| failed_midway(error, copy.is_dir()))
+    let mut outcome = result.map_err(|error| failed_midway(error, copy.is_dir()))?;
+    outcome.skipped.extend(of_guest.skipped);
+    outcome.skipped_count += of_guest.skipped_count;
+
+    if !before.is_empty() {
+        let after = list_for_old_agent(&mut guest, &path).await?;
+        check_listings(&before, &after, &mut outcome)?;
+    }
+    Ok(outcome)
+}
+
+/// Lists a source if the agent would silently skip special files, and pad files that shrink. Otherwise returns nothing.
+async fn list_for_old_agent(guest: &mut guest::Guest, path: &str) -> Result<BTreeMap<String, Stat>, GuestError> {
+    let has = guest.capabilities().await?;
+    let mut files = BTreeMap::new();
+    // `Stat` came with volumes.
+    if has.volumes && !has.complete_copies {
+        for depth in [0, u32::MAX] {
+            let order = FileOrder { user: None, path: path.to_owned(), operation: FileOperation::Stat { depth } };
+            files.extend(old_agents::listing(guest, &ToAgent::File(order)).await?);
+        }
+    }
+    Ok(files)
+}
+
+/// Compares the listings from before and after an older agent's archive.
+fn check_listings(
+    before: &BTreeMap<String, Stat>,
+    after: &BTreeMap<String, Stat>,
+    outcome: &mut Outcome,
+) -> Result<(), GuestError> {
+    for (path, file) in before {
+        match file.mode & TYPE_MASK {
+            REGULAR if after.get(path).is_some_and(|now| now.size < file.size) => {
+                let message = format!("{path} shrank while it was being copied, so its copy may end with zeros; retry");
+                return Err(GuestError::Failed(Failed { message, errno: 0 }));
+            }
+            REGULAR | DIRECTORY | SYMLINK => {}
+            _ => outcome.skip(Omission { path: path.into(), missing: Missing::File }.to_string()),
+        }
+    }
+    Ok(())
 }
 
 /// Reads a tar archive of a single file from a guest, and writes that file's content to `to`.
@@ -337,17 +450,30 @@ fn unpack_file(from: impl Read, mut to: impl Write) -> io::Result<()> {
 }
 
 /// Unpacks an archive from a guest. Every entry must be inside the requested file or directory.
-fn unpack(from: impl Read, requested: &OsStr, into: &Path) -> io::Result<()> {
-    let (mut closed, root) = (Vec::new(), into.canonicalize()?);
-    let unpacked = unpack_open(from, requested, &root, &mut closed);
-    // Apply the final modes to the innermost directories first, while their parents are still accessible.
-    let shut = closed.iter().rev().try_for_each(|(path, mode)| fs::set_permissions(path, mode.clone()));
-    unpacked.and(shut)
+fn unpack(from: impl Read, requested: &OsStr, into: &Path, strips_root: bool) -> io::Result<Outcome> {
+    let root = into.canonicalize()?;
+    let mut directories = Vec::new();
+    let unpacked = unpack_open(from, requested, &root, usize::from(strips_root), &mut directories);
+
+    // The innermost directories come first, while their parents are still accessible.
+    let finished = directories.into_iter().rev().try_for_each(|directory| {
+        fs::set_times_nofollow(&directory.path, fs::FileTimes::new().set_modified(directory.modified))?;
+        fs::set_permissions(&directory.path, directory.permissions)
+    });
+    let outcome = unpacked?;
+    finished.map(|()| outcome)
 }
 
-/// Unpacks all entries. Directories that deny their owner access are kept accessible, and added to `closed` with their final
-/// mode.
-fn unpack_open(from: impl Read, requested: &OsStr, into: &Path, closed: &mut Vec<(PathBuf, Permissions)>) -> io::Result<()> {
+/// Unpacks all entries, without the first `depth` components of their paths. Directories are kept accessible to their owner,
+/// and added to `directories`.
+fn unpack_open(
+    from: impl Read,
+    requested: &OsStr,
+    into: &Path,
+    depth: usize,
+    directories: &mut Vec<Directory>,
+) -> io::Result<Outcome> {
+    let mut outcome = Outcome::default();
     // The `tar` crate buffers a file's metadata in memory, so limit the metadata's size. File contents go straight to disk.
     let left = Cell::new(u64::MAX);
     let mut archive = tar::Archive::new(Metered::new(from, &left));
@@ -365,7 +491,6 @@ fn unpack_open(from: impl Read, requested: &OsStr, into: &Path, closed: &mut Vec
             return Err(io::Error::other("the guest sent a file that was not requested"));
         }
         let kind = entry.header().entry_type();
-        // Skip devices and other special files: a guest must not be able to create them on the host.
         let is_sparse = kind.is_gnu_sparse();
         if is_sparse && entry.size() > SPARSE_MAX {
             let name = entry.path()?.display().to_string();
@@ -374,24 +499,39 @@ fn unpack_open(from: impl Read, requested: &OsStr, into: &Path, closed: &mut Vec
                 entry.size()
             )));
         }
-        let is_plain = kind.is_file() || is_sparse || kind.is_dir() || kind.is_symlink() || kind.is_hard_link();
-        if is_plain && !unpack_entry(&mut entry, into)? {
+
+        // Skip devices and other special files: a guest must not be able to create them on the host.
+        let name = entry.path()?.into_owned();
+        if !(kind.is_file() || is_sparse || kind.is_dir() || kind.is_symlink() || kind.is_hard_link()) {
+            outcome.skip(Omission { path: name, missing: Missing::File }.to_string());
+            continue;
+        }
+        let Some(path) = unpack_stripped(&mut entry, into, depth)? else {
             return Err(io::Error::other("the guest sent a path outside the destination directory"));
+        };
+        // The directory that receives the contents stays as it is. A hard link shares the attributes of its file.
+        if path == into || kind.is_hard_link() {
+            continue;
+        }
+
+        for attribute in attributes::restore(&mut entry, &path, ATTRIBUTE_NAMESPACE)? {
+            outcome.skip(format!("{}: its extended attribute {attribute} cannot be set here", name.display()));
         }
         if kind.is_dir() {
-            // Record the resolved path, which links sent later by the guest cannot redirect.
-            let path = into.join(entry.path()?).canonicalize()?;
-            let permissions = path.metadata()?.permissions();
-            if path.starts_with(into) && permissions.mode() & 0o700 != 0o700 {
-                if closed.len() == CLOSED_MAX {
-                    return Err(io::Error::other("the guest sent too many directories with restrictive permissions"));
-                }
-                fs::set_permissions(&path, Permissions::from_mode(permissions.mode() | 0o700))?;
-                closed.push((path, permissions));
+            if directories.len() == DIRECTORIES_MAX {
+                return Err(io::Error::other("the guest sent too many directories"));
             }
+            // Record the resolved path, which links sent later by the guest cannot redirect.
+            let path = path.canonicalize()?;
+            let permissions = path.metadata()?.permissions();
+            let since_epoch = Duration::from_secs(entry.header().mtime().unwrap_or(0));
+            let modified = UNIX_EPOCH.checked_add(since_epoch).unwrap_or(UNIX_EPOCH);
+
+            fs::set_permissions(&path, Permissions::from_mode(permissions.mode() | 0o700))?;
+            directories.push(Directory { path, permissions, modified });
         }
     }
-    Ok(())
+    Ok(outcome)
 }
 
 #[cfg(test)]

@@ -125,6 +125,15 @@ pub(crate) fn with_root(archive: &File, root: &Path, is_wanted: impl Fn(&Path) -
         for_each(archive, |path, entry| match below_root(&path) {
             below if !is_wanted(&below) => Ok(()),
             below if below.as_os_str().is_empty() => append(builder, root, entry),
+            below if entry.header().entry_type().is_hard_link() => {
+                let name = root.join(below);
+                let original = root.join(below_root(&relative(&entry.link_name()?.unwrap_or_default())?));
+                builder.append_pax_extensions([
+                    ("path", name.as_os_str().as_bytes()),
+                    ("linkpath", original.as_os_str().as_bytes()),
+                ])?;
+                Ok(builder.append(entry.header(), io::empty())?)
+            }
             below => append(builder, &root.join(below), entry),
         })
     })

@@ -21,7 +21,8 @@ fn read_only_directories_keep_contents_and_mode() {
     }
     let tar = tar.into_inner().unwrap();
     if let Some(directory) = std::env::var_os(AS_USER) {
-        return unpack(&tar[..], OsStr::new("a"), Path::new(&directory)).unwrap();
+        unpack(&tar[..], OsStr::new("a"), Path::new(&directory), false).unwrap();
+        return;
     }
     let work = tempfile::tempdir().unwrap();
     if rustix::process::geteuid().is_root() {
@@ -35,7 +36,7 @@ fn read_only_directories_keep_contents_and_mode() {
         let done = again.output().unwrap();
         assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stdout));
     } else {
-        unpack(&tar[..], OsStr::new("a"), work.path()).unwrap();
+        unpack(&tar[..], OsStr::new("a"), work.path(), false).unwrap();
     }
     for (name, mode) in [("a", 0o555), ("a/b", 0o500), ("a/b/c", 0o400), ("a/d", 0)] {
         let there = work.path().join(name).symlink_metadata().unwrap().permissions().mode() & 0o777;
@@ -56,7 +57,7 @@ fn pack_skips_sockets_and_keeps_links_and_holes() {
     std::fs::File::create(tree.join("sparse")).unwrap().set_len(64 << 20).unwrap();
     let socket = std::os::unix::net::UnixListener::bind(tree.join("sub/socket")).unwrap();
     let mut builder = tar::Builder::new(Vec::new());
-    assert_eq!(pack(&mut builder, tree.clone(), "t".into(), true).unwrap(), [tree.join("sub/socket")]);
+    assert_eq!(agent::archive::pack(&mut builder, tree.clone(), "t".into(), true).unwrap(), [tree.join("sub/socket")]);
     drop(socket);
     let bytes = builder.into_inner().unwrap();
     assert!(bytes.len() < 1 << 20, "holes are not sent");
@@ -84,7 +85,9 @@ fn source_link_is_followed_and_keeps_its_name() {
     std::fs::write(at.join("data-2024"), "x").unwrap();
     std::os::unix::fs::symlink("data-2024", at.join("data")).unwrap();
     assert_eq!(source_of(&at.join("data")).unwrap(), (at.join("data-2024"), "data".into()));
-    assert_eq!(source_of(&at.join(".")).unwrap().0, at);
+    for contents in [".", "./"] {
+        assert_eq!(source_of(&at.join(contents)).unwrap(), (at.clone(), ".".into()));
+    }
     assert_eq!(source_of(Path::new("/")).unwrap(), ("/".into(), "root".into()));
 }
 
@@ -127,7 +130,7 @@ fn sparse(size: u64, data: &[(u64, &[u8])], more: usize) -> Vec<u8> {
 fn sparse_files_stay_sparse_and_are_limited() {
     let work = tempfile::tempdir().unwrap();
     let file = work.path().join("a");
-    let take = |archive: &[u8]| unpack(archive, OsStr::new("a"), work.path());
+    let take = |archive: &[u8]| unpack(archive, OsStr::new("a"), work.path(), false);
     let (block, end) = ([7; 512], 1 << 30);
     take(&sparse(end, &[(1 << 20, &block), (end, &[])], 0)).unwrap();
     let facts = file.metadata().unwrap();
@@ -145,4 +148,74 @@ fn sparse_files_stay_sparse_and_are_limited() {
     cut.truncate(512);
     take(&cut).unwrap_err();
     assert!(file.metadata().map_or(0, |facts| facts.blocks()) * 512 <= 64 << 10);
+}
+
+#[test]
+fn copy_keeps_links_attributes_and_times_and_names_the_rest() {
+    let work = tempfile::tempdir().unwrap();
+    let tree = work.path().join("tree");
+    fs::create_dir_all(tree.join("sub")).unwrap();
+    fs::write(tree.join("sub/a"), "x").unwrap();
+    fs::hard_link(tree.join("sub/a"), tree.join("b")).unwrap();
+    let _socket = std::os::unix::net::UnixListener::bind(tree.join("socket")).unwrap();
+    File::open(tree.join("sub")).unwrap().set_modified(UNIX_EPOCH + Duration::from_secs(1000)).unwrap();
+    for (name, value) in [("user.k", "v"), ("user.a=b", "two\nlines")] {
+        if rustix::fs::lsetxattr(tree.join("b"), name, value.as_bytes(), rustix::fs::XattrFlags::empty()).is_err() {
+            return println!("SKIPPED: the temporary directory has no extended attributes");
+        }
+    }
+
+    let mut archive = Vec::new();
+    let accepts = Accepts { holes: true, links_and_attributes: true, special_files: false };
+    let omissions = write_copy(&mut archive, tree.clone(), "tree".into(), accepts).unwrap();
+    assert_eq!(omissions, [Omission { path: tree.join("socket"), missing: Missing::File }]);
+
+    // The last copy replaces the files of the one before.
+    let out = tempfile::tempdir().unwrap();
+    for (strips_root, name) in [(false, "tree"), (true, ""), (true, "")] {
+        assert_eq!(unpack(&archive[..], OsStr::new("tree"), out.path(), strips_root).unwrap().skipped_count, 0);
+        let copy = out.path().join(name);
+        assert_eq!(copy.join("sub/a").metadata().unwrap().nlink(), 2);
+        assert_eq!(copy.join("sub").metadata().unwrap().mtime(), 1000);
+        let found = attributes::read(&copy.join("b")).unwrap();
+        assert_eq!((&found[&b"user.k"[..]][..], &found[&b"user.a=b"[..]][..]), (&b"v"[..], &b"two\nlines"[..]));
+    }
+}
+
+#[test]
+fn guest_cannot_grant_capabilities_or_create_devices() {
+    let mut tar = tar::Builder::new(Vec::new());
+    tar.append_pax_extensions([("SCHILY.xattr.trusted.k", &b"v"[..])]).unwrap();
+    for (name, kind) in [("a/file", tar::EntryType::Regular), ("a/device", tar::EntryType::Char)] {
+        let mut header = tar::Header::new_gnu();
+        header.set_entry_type(kind);
+        header.set_mode(0o644);
+        header.set_size(0);
+        tar.append_data(&mut header, name, io::empty()).unwrap();
+    }
+
+    let work = tempfile::tempdir().unwrap();
+    let outcome = unpack(&tar.into_inner().unwrap()[..], OsStr::new("a"), work.path(), true).unwrap();
+    let expected =
+        ["a/file: its extended attribute trusted.k cannot be set here", "a/device: it is a socket, a pipe or a device"];
+    assert_eq!(outcome.skipped, expected);
+    assert!(!attributes::read(&work.path().join("file")).unwrap().contains_key(&b"trusted.k"[..]));
+    assert!(!work.path().join("device").exists());
+}
+
+#[test]
+fn listings_show_what_an_old_agent_has_skipped_or_padded() {
+    let listing = |log_bytes: u64| {
+        let mut files = BTreeMap::new();
+        for (path, mode, size) in [("/d/log", REGULAR, log_bytes), ("/d/pipe", 0o010_000, 0)] {
+            let file = Stat { path: path.to_owned(), mode, size, owner: (0, 0), times: [(0, 0); 3], target: None };
+            files.insert(path.to_owned(), file);
+        }
+        files
+    };
+
+    let mut outcome = Outcome::default();
+    check_listings(&listing(10), &listing(11), &mut outcome).unwrap();
+    assert_eq!(outcome.skipped, ["/d/pipe: it is a socket, a pipe or a device"]);
+    check_listings(&listing(10), &listing(9), &mut outcome).unwrap_err();
 }

@@ -67,6 +67,19 @@ fn real_children_have_their_own_identity_and_files() {
     assert_eq!(copied.code, Some(0), "{copied:?}");
     assert_eq!(std::fs::read(back.path().join("tree/below/file")).unwrap(), vec![7; 300_000]);
     assert_eq!(std::fs::read_link(back.path().join("tree/link")).unwrap().to_str(), Some("below/file"));
+
+    // `DIR/.` stands for the contents, and hard links are replaced as links.
+    std::fs::write(tree.join("note"), "new").unwrap();
+    std::fs::hard_link(tree.join("note"), tree.join("below/alias")).unwrap();
+    for _ in 0..2 {
+        let copied = node.cli(&["cp", &format!("{}/.", tree.display()), &format!("{one}:/root/tree")]);
+        assert_eq!(copied.code, Some(0), "{copied:?}");
+    }
+    assert_eq!(node.cli(&["exec", one, "--", "mkfifo", "/root/tree/pipe"]).code, Some(0));
+    let copied = node.cli(&["cp", &format!("{one}:/root/tree/."), back.path().to_str().unwrap()]);
+    assert!(copied.code == Some(5) && copied.err.contains("pipe: it is a socket, a pipe"), "{copied:?}");
+    assert_eq!(std::os::unix::fs::MetadataExt::nlink(&back.path().join("note").metadata().unwrap()), 2);
+
     for (to, cause) in [
         ("/nowhere/tree", "directory /nowhere not found"),
         ("/root/tree/below/file", "file is not a directory"),

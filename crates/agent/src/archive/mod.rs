@@ -3,6 +3,7 @@
 pub mod attributes;
 mod metered;
 mod pack;
+mod steady;
 
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, Read};
@@ -12,7 +13,9 @@ use std::path::{Component, Path, PathBuf};
 use tar::{Entry, Unpacked};
 
 pub use metered::Metered;
-pub use pack::{Found, Opened, Preserve, Walk, pack};
+pub use pack::{Accepts, Found, Missing, Omission, Opened, Preserve, Walk, pack, write_copy};
+#[cfg(feature = "guest")]
+pub(crate) use steady::{Steady, read_small};
 
 /// Unpacks one entry into a directory. Returns `false`, and does nothing, if the entry's path has a `..` component.
 ///
@@ -22,23 +25,60 @@ pub use pack::{Found, Opened, Preserve, Walk, pack};
 /// # Errors
 /// If the archive cannot be read, the entry cannot be written, or a symbolic link leads out of the directory.
 pub fn unpack_entry<R: Read>(entry: &mut Entry<'_, R>, directory: &Path) -> io::Result<bool> {
-    let Some(path) = destination(entry, directory)? else { return Ok(false) };
-    let unpacked = if is_file(entry) && path != directory {
-        create_parent_within(directory, &path).and_then(|()| unpack_file(entry, &path)).map(|()| true)
-    } else {
-        entry.unpack_in(directory)
-    };
-    unpacked.map_err(|error| write_error(path, &error))
+    Ok(unpack_stripped(entry, directory, 0)?.is_some())
 }
 
-/// Returns the path of an entry in a directory, or `None` if its name has a `..` component.
-pub(crate) fn destination<R: Read>(entry: &Entry<'_, R>, directory: &Path) -> io::Result<Option<PathBuf>> {
-    let name = entry.path()?;
-    if name.components().any(|part| part == Component::ParentDir) {
-        return Ok(None);
+/// Like [`unpack_entry`], but drops the first `depth` components of the entry's path. Returns the path of the unpacked file.
+/// The entry of `directory` itself changes nothing.
+///
+/// # Errors
+/// As for [`unpack_entry`].
+pub fn unpack_stripped<R: Read>(entry: &mut Entry<'_, R>, directory: &Path, depth: usize) -> io::Result<Option<PathBuf>> {
+    let Some(path) = destination(&entry.path()?, directory, depth) else { return Ok(None) };
+    if path == directory {
+        return Ok(Some(path));
     }
-    let name: PathBuf = name.components().filter(|part| matches!(part, Component::Normal(_))).collect();
-    Ok(Some(directory.join(name)))
+
+    let unpacked = create_parent_within(directory, &path).and_then(|()| {
+        if is_file(entry) {
+            unpack_file(entry, &path)
+        } else if entry.header().entry_type().is_hard_link() {
+            let original = link_original(entry, directory, depth)?;
+            check_within(directory, original.parent().unwrap_or(directory))?;
+            link(&original, &path)
+        } else {
+            entry.unpack(&path).map(drop)
+        }
+    });
+    match unpacked {
+        Ok(()) => Ok(Some(path)),
+        Err(error) => Err(write_error(path, &error)),
+    }
+}
+
+/// Returns the path of a name in a directory, without its first `depth` components. `None` if it has a `..` component.
+pub(crate) fn destination(name: &Path, directory: &Path, depth: usize) -> Option<PathBuf> {
+    if name.components().any(|part| part == Component::ParentDir) {
+        return None;
+    }
+    let name: PathBuf = name.components().filter(|part| matches!(part, Component::Normal(_))).skip(depth).collect();
+    Some(directory.join(name))
+}
+
+/// Returns the path of the file that the entry of a hard link refers to.
+pub(crate) fn link_original<R: Read>(entry: &Entry<'_, R>, directory: &Path, depth: usize) -> io::Result<PathBuf> {
+    let original = entry.link_name()?.and_then(|name| destination(&name, directory, depth));
+    original.ok_or_else(|| io::Error::other("a hard link leads out of the destination directory"))
+}
+
+/// Makes `path` another name of `original`, and replaces any file that is there.
+pub(crate) fn link(original: &Path, path: &Path) -> io::Result<()> {
+    let temporary = temporary_beside(path);
+    fs::hard_link(original, &temporary)?;
+    let renamed = fs::rename(&temporary, path);
+    // Both names remain after a failure, and if `path` was a link to that file already. Otherwise there is nothing to remove.
+    let _ = fs::remove_file(&temporary);
+    renamed
 }
 
 /// Whether an entry is a regular file. Old archives mark a directory only by a trailing slash.
@@ -73,20 +113,30 @@ fn root_cause(mut error: &io::Error) -> io::Error {
 fn create_parent_within(directory: &Path, path: &Path) -> io::Result<()> {
     let parent = path.parent().unwrap_or(directory);
     let existing = parent.ancestors().find(|ancestor| ancestor.symlink_metadata().is_ok()).unwrap_or(directory);
-    if !existing.canonicalize()?.starts_with(directory.canonicalize()?) {
-        return Err(io::Error::other("a symbolic link leads out of the destination directory"));
-    }
+    check_within(directory, existing)?;
     fs::create_dir_all(parent)
 }
 
-/// Unpacks a regular file under a temporary name, and then renames it to `path`, whose parent must exist.
-pub(crate) fn unpack_file<R: Read>(entry: &mut Entry<'_, R>, path: &Path) -> io::Result<()> {
+fn check_within(directory: &Path, existing: &Path) -> io::Result<()> {
+    if existing.canonicalize()?.starts_with(directory.canonicalize()?) {
+        Ok(())
+    } else {
+        Err(io::Error::other("a symbolic link leads out of the destination directory"))
+    }
+}
+
+fn temporary_beside(path: &Path) -> PathBuf {
     #[cfg(target_os = "linux")]
     let writer = rustix::thread::gettid();
     // Elsewhere this runs in the command line, which makes one copy.
     #[cfg(not(target_os = "linux"))]
     let writer = rustix::process::getpid();
-    let temporary = path.with_file_name(format!(".farfork-copy-{}", writer.as_raw_pid()));
+    path.with_file_name(format!(".farfork-copy-{}", writer.as_raw_pid()))
+}
+
+/// Unpacks a regular file under a temporary name, and then renames it to `path`, whose parent must exist.
+pub(crate) fn unpack_file<R: Read>(entry: &mut Entry<'_, R>, path: &Path) -> io::Result<()> {
+    let temporary = temporary_beside(path);
     let written = entry.unpack(&temporary).and_then(|unpacked| {
         if let (Unpacked::File(file), Ok(old)) = (unpacked, path.symlink_metadata())
             && old.is_file()

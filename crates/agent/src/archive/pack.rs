@@ -1,13 +1,18 @@
 //! Packs files as tar, for copies, build contexts and the files of jobs. A [`Walk`] finds the files, and [`Opened::append`] writes
-//! each. Files may be written concurrently, so each is archived with the length that it had when it was opened.
+//! each. A file that grows meanwhile is archived with the length that it had when it was opened. Any other change is an error.
 
+use std::collections::HashMap;
+use std::fmt;
 use std::fs::{self, File, FileType, Metadata, OpenOptions};
 use std::io::{self, Read, Seek, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::SeekFrom;
 use tar::{Builder, EntryType, Header};
+
+use super::attributes;
+use super::steady::{Steady, changed, read_small};
 
 /// Largest size in bytes that `stat` reports for a virtual file, as in /proc and /sys. Such files also report zero blocks.
 const VIRTUAL_REPORTED_BYTES_MAX: u64 = 4096;
@@ -21,10 +26,41 @@ pub enum Preserve {
     Content,
     /// Permissions and modification times.
     Permissions,
-    /// Also owners. Such an archive is a copy of files in use, so one that shrinks meanwhile is padded and causes no error.
+    /// Also owners.
     Owners,
     /// Also the holes of sparse files.
     Holes,
+}
+
+/// The kinds of entries that the reader of a copy accepts.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Accepts {
+    /// Sparse files. Otherwise holes are written as zeros.
+    pub holes: bool,
+    /// Hard links and extended attributes. Otherwise each name of a file has its own content.
+    pub links_and_attributes: bool,
+    /// Pipes and devices.
+    pub special_files: bool,
+}
+
+/// A file that a copy lacks, or has only in part.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Omission {
+    /// The path of the original.
+    pub path: PathBuf,
+    /// The part that is missing.
+    pub missing: Missing,
+}
+
+/// The missing part of an [`Omission`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Missing {
+    /// All of a socket, a pipe or a device.
+    File,
+    /// The hard link to another file of the copy.
+    Link,
+    /// The extended attributes.
+    Attributes,
 }
 
 /// A file of any type, with its name in the archive.
@@ -56,25 +92,105 @@ enum Content {
     None,
 }
 
+/// A writer that can be cut off.
+struct Closable<W>(Option<W>);
+
 /// Packs a file, or a directory with its contents. Skips sockets, pipes and devices, and returns their paths. Holes in sparse
 /// files are preserved if `keeps_holes`, and written as zeros otherwise.
 ///
 /// # Errors
-/// If a file cannot be read or the archive cannot be written.
+/// If a file cannot be read or changes meanwhile, or the archive cannot be written.
 pub fn pack<W: Write>(builder: &mut Builder<W>, source: PathBuf, name: PathBuf, keeps_holes: bool) -> io::Result<Vec<PathBuf>> {
-    let preserve = if keeps_holes { Preserve::Holes } else { Preserve::Owners };
-    let mut walk = Walk::new(Found { metadata: source.symlink_metadata()?, path: source, name });
-    let mut skipped = Vec::new();
+    let omissions = append_tree(builder, source, name, Accepts { holes: keeps_holes, ..Accepts::default() })?;
+    Ok(omissions.into_iter().filter(|omission| omission.missing == Missing::File).map(|omission| omission.path).collect())
+}
+
+/// Writes a whole archive of a file, or of a directory with its contents, and returns what it lacks. After an error the
+/// archive is cut off, so that its reader cannot take an incomplete file for a complete one.
+///
+/// # Errors
+/// As for [`pack`].
+pub fn write_copy(to: impl Write, source: PathBuf, name: PathBuf, accepts: Accepts) -> io::Result<Vec<Omission>> {
+    let mut builder = Builder::new(Closable(Some(to)));
+    let appended = append_tree(&mut builder, source, name, accepts);
+    if appended.is_err() {
+        // A builder ends its archive with zeros when it is dropped, which could pass for the rest of a file.
+        builder.get_mut().0 = None;
+    }
+
+    let omissions = appended?;
+    builder.into_inner()?.flush()?;
+    Ok(omissions)
+}
+
+fn append_tree<W: Write>(
+    builder: &mut Builder<W>,
+    source: PathBuf,
+    name: PathBuf,
+    accepts: Accepts,
+) -> io::Result<Vec<Omission>> {
+    let preserve = if accepts.holes { Preserve::Holes } else { Preserve::Owners };
+    let mut walk = Walk::new(Found { metadata: source.symlink_metadata()?, path: source.clone(), name });
+    let mut omissions = Vec::new();
+    // The first name of each file that has several, by its device and inode.
+    let mut first_names: HashMap<(u64, u64), PathBuf> = HashMap::new();
 
     while let Some(found) = walk.next() {
-        if found.is_special() {
-            skipped.push(found.path);
+        let mut omit = |missing| omissions.push(Omission { path: found.path.clone(), missing });
+        // The callers name the source.
+        let naming = |error: io::Error| {
+            if found.path == source { error } else { io::Error::other(format!("{}: {error}", found.path.display())) }
+        };
+        if found.metadata.file_type().is_socket() || found.is_special() && !accepts.special_files {
+            omit(Missing::File);
             continue;
         }
-        found.open()?.append(builder, preserve)?;
-        walk.enter(&found)?;
+
+        if found.metadata.is_file() && found.metadata.nlink() > 1 {
+            let first = first_names.entry((found.metadata.dev(), found.metadata.ino())).or_insert_with(|| found.name.clone());
+            if *first != found.name {
+                if accepts.links_and_attributes {
+                    let mut header = found.header(preserve);
+                    header.set_entry_type(EntryType::Link);
+                    builder.append_link(&mut header, &found.name, first.as_path())?;
+                    continue;
+                }
+                omit(Missing::Link);
+            }
+        }
+
+        let opened = found.open().map_err(naming)?;
+        let records = attributes::records_of(&found.path).map_err(naming)?;
+        if accepts.links_and_attributes {
+            builder.append_pax_extensions(records.iter().map(|(key, value)| (key.as_str(), value.as_slice())))?;
+        } else if !records.is_empty() {
+            omit(Missing::Attributes);
+        }
+        opened.append(builder, preserve)?;
+        walk.enter(&found).map_err(naming)?;
     }
-    Ok(skipped)
+    Ok(omissions)
+}
+
+impl fmt::Display for Omission {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let why = match self.missing {
+            Missing::File => "it is a socket, a pipe or a device",
+            Missing::Link => "it is a hard link, but the template's agent is too old to keep it one",
+            Missing::Attributes => "the template's agent is too old to set its extended attributes",
+        };
+        write!(formatter, "{}: {why}", self.path.display())
+    }
+}
+
+impl<W: Write> Write for Closable<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.as_mut().ok_or(io::ErrorKind::BrokenPipe)?.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.as_mut().ok_or(io::ErrorKind::BrokenPipe)?.flush()
+    }
 }
 
 impl Walk {
@@ -180,7 +296,7 @@ impl Opened<'_> {
     /// Adds the file to an archive.
     ///
     /// # Errors
-    /// If the file cannot be read or the archive cannot be written.
+    /// If the file cannot be read or changes meanwhile, or the archive cannot be written.
     pub fn append<W: Write>(self, builder: &mut Builder<W>, preserve: Preserve) -> io::Result<()> {
         let Found { name, metadata, .. } = self.found;
         let mut header = self.found.header(preserve);
@@ -203,7 +319,6 @@ impl Opened<'_> {
 fn append_file<W: Write>(builder: &mut Builder<W>, found: &Found, mut file: File, preserve: Preserve) -> io::Result<()> {
     let metadata = file.metadata()?;
     let mut header = found.header(preserve);
-    let truncated = || io::Error::other(format!("{} was truncated while it was being copied; retry", found.path.display()));
 
     if metadata.blocks() == 0 && metadata.len() <= VIRTUAL_REPORTED_BYTES_MAX {
         let content = read_virtual(&file)?;
@@ -212,19 +327,21 @@ fn append_file<W: Write>(builder: &mut Builder<W>, found: &Found, mut file: File
     }
 
     if preserve == Preserve::Holes && has_holes(&mut file, &metadata)? {
+        let steady = Steady::new(&file, &found.path)?;
         builder.sparse(true);
-        builder.append_file(&found.name, &mut file)?;
+        builder.append_file(&found.name, &mut file.try_clone()?)?;
         // The header already lists the data ranges, so the archive is corrupt if the file has shrunk.
-        return if file.metadata()?.len() >= metadata.len() { Ok(()) } else { Err(truncated()) };
+        return if steady.is_intact()? { Ok(()) } else { Err(changed(&found.path)) };
     }
 
-    // The header fixes the length, so truncate or zero-pad a file that changes size.
-    header.set_size(metadata.len());
-    let mut content = file.take(metadata.len());
-    builder.append_data(&mut header, &found.name, (&mut content).chain(io::repeat(0)).take(metadata.len()))?;
+    if let Some(content) = read_small(&file, metadata)? {
+        header.set_size(content.len() as u64);
+        return builder.append_data(&mut header, &found.name, &content[..]);
+    }
 
-    let may_shrink = matches!(preserve, Preserve::Owners | Preserve::Holes);
-    if content.limit() == 0 || may_shrink { Ok(()) } else { Err(truncated()) }
+    let content = Steady::new(&file, &found.path)?;
+    header.set_size(content.size_bytes());
+    builder.append_data(&mut header, &found.name, content)
 }
 
 /// Reads a virtual file to its end, ignoring its reported size.
@@ -281,28 +398,33 @@ mod tests {
     }
 
     #[test]
-    fn resized_files_match_their_header_length() {
+    fn file_that_changes_meanwhile_is_copied_only_if_it_has_grown() {
+        const LEN: u64 = 300_000;
         let work = tempfile::tempdir().unwrap();
-        let [log, other] = ["log", "other"].map(|name| work.path().join(name));
-        fs::write(&other, "y").unwrap();
-        let copied = |to: u64| {
-            fs::write(&log, [b'x'; 3000]).unwrap();
-            let change = || File::options().write(true).open(&log).unwrap().set_len(to).unwrap();
-            let mut builder = Builder::new(Changes { archive: Vec::new(), change });
-            for file in [&log, &other] {
-                let name = file.file_name().unwrap();
-                assert!(pack(&mut builder, file.clone(), name.into(), true).unwrap().is_empty());
+        let log = work.path().join("log");
+        let original = vec![b'x'; 300_000];
+
+        // The new length, the offset of a changed byte, and whether the copy succeeds.
+        let cases = [(LEN + 1, LEN, true), (1000, 0, false), (LEN - 1, 5000, false), (LEN, 5000, false), (LEN + 1, 0, false)];
+        for (len, offset, is_copied) in cases {
+            fs::write(&log, &original).unwrap();
+            let file = File::options().write(true).open(&log).unwrap();
+            file.set_modified(std::time::UNIX_EPOCH).unwrap();
+            let change = || {
+                file.set_len(len).unwrap();
+                std::os::unix::fs::FileExt::write_all_at(&file, b"y", offset).unwrap();
+            };
+
+            let mut writer = Changes { archive: Vec::new(), change };
+            let result = write_copy(&mut writer, log.clone(), "log".into(), Accepts::default());
+            if is_copied {
+                assert!(result.unwrap().is_empty());
+                assert!(files(&writer.archive) == [("log".to_owned(), original.clone())]);
+            } else {
+                assert!(result.unwrap_err().to_string().contains("log changed while"), "{len} {offset}");
+                assert!(writer.archive.len() < 512 + original.len(), "{len} {offset}: the entry is cut off");
             }
-            let mut files = files(&builder.into_inner().unwrap().archive);
-            assert_eq!(files.pop(), Some(("other".to_owned(), b"y".to_vec())), "the next entry is intact");
-            let (name, content) = files.pop().unwrap();
-            assert_eq!((name.as_str(), content.len(), files.len()), ("log", 3000, 0));
-            content
-        };
-        assert!(copied(1_000_000).iter().all(|byte| *byte == b'x'));
-        let shorter = copied(1000);
-        let (kept, lost) = shorter.split_at(1000);
-        assert!(kept.iter().all(|byte| *byte == b'x') && lost.iter().all(|byte| *byte == 0));
+        }
     }
 
     #[test]

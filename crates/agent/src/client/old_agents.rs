@@ -1,10 +1,12 @@
 //! Requests that replace the features which the agents of old templates [lack](crate::Capabilities).
 
+use std::collections::BTreeMap;
+
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{Guest, GuestError};
 use crate::protocol::{FromAgent, ToAgent};
-use crate::sandbox::{Entry, FileOperation, FileOrder};
+use crate::sandbox::{Entry, FileOperation, FileOrder, Stat};
 
 /// Maximum number of connections that [`dial`] may have open for one user of a machine's ports. Each takes a stream and two of the
 /// agent's threads.
@@ -12,6 +14,8 @@ pub(super) const DIALS_MAX: usize = 128;
 /// The bits of a Linux file mode that give the type, and their value for a symbolic link.
 const TYPE_MASK: u32 = 0o170_000;
 const SYMLINK: u32 = 0o120_000;
+/// Maximum size of a listing in memory.
+const LISTING_BYTES_MAX: usize = 256 << 20;
 
 /// Adapts a request to write a file to an older agent, which gives even an existing file to the request's user: the request
 /// then names the file's owner. Returns any other request unchanged.
@@ -55,6 +59,32 @@ pub async fn archive_request<S: AsyncRead + AsyncWrite>(agent: &mut Guest<S>, pa
 pub(super) async fn dial<S: AsyncRead + AsyncWrite + Unpin>(mut agent: Guest<S>, port: u16) -> Result<S, GuestError> {
     agent.check_revision("cannot forward ports").await?;
     agent.hand_over(&ToAgent::Dial { port }).await
+}
+
+/// Sends a request with [`FileOperation::Stat`], and returns the files by their paths; none if the agent cannot list the path.
+/// Listings show what an older agent has silently left out of an archive or a diff.
+///
+/// # Errors
+/// [`GuestError`] if the connection fails, or the listing is too large.
+pub async fn listing<S: AsyncRead + AsyncWrite>(
+    agent: &mut Guest<S>,
+    request: &ToAgent,
+) -> Result<BTreeMap<String, Stat>, GuestError> {
+    agent.sender.send(request).await?;
+
+    let mut files = BTreeMap::new();
+    let mut bytes = 0;
+    loop {
+        match agent.receiver.receive().await {
+            Ok(FromAgent::Stat(file)) if bytes < LISTING_BYTES_MAX => {
+                bytes += size_of::<Stat>() + 2 * file.path.len() + file.target.as_ref().map_or(0, String::len);
+                files.insert(file.path.clone(), file);
+            }
+            Ok(FromAgent::Done) | Err(GuestError::Failed(_)) => return Ok(files),
+            Ok(_) => return Err(GuestError::Unexpected),
+            Err(error) => return Err(error),
+        }
+    }
 }
 
 /// Returns Python statements that define the variables which `code` uses, for a main process that takes no `variables`.

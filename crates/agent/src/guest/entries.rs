@@ -16,6 +16,7 @@ use super::metadata::{attributes_of, describe, describe_with};
 use super::paths::{Home, Names, of_user};
 use super::response::{failed, respond};
 use super::watch;
+use crate::archive::{Steady, read_small};
 use crate::protocol::{FrameError, FromAgent, PIECE, send};
 use crate::sandbox::{ATTRIBUTES, Entry, FileOperation, FileOrder, Stat};
 use write::{replace_file, write_file};
@@ -174,16 +175,31 @@ fn read(stream: &mut VsockStream, path: &Path) -> Result<(), FrameError> {
     // Non-blocking, because opening a FIFO would wait for a writer.
     let opened = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path);
     let opened = opened.and_then(|file| if file.metadata()?.is_dir() { Err(Errno::ISDIR.into()) } else { Ok(file) });
-    let mut file = match opened.and_then(|file| Ok((describe(path)?, file))) {
+    let file = match opened.and_then(|file| Ok((describe(path)?, file))) {
         Ok((entry, file)) => {
             send(stream, &FromAgent::File(entry))?;
             file
         }
         Err(error) => return send(stream, &failed("", &error)),
     };
+
+    // Devices and the files of /proc have no blocks, and no length to rely on.
+    let is_stored = file.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.blocks() > 0);
+    if !is_stored {
+        return send_content(stream, &file);
+    }
+    let sent = match file.metadata().and_then(|metadata| read_small(&file, metadata)) {
+        Ok(Some(content)) => Ok(send_content(stream, &content[..])),
+        Ok(None) => Steady::new(&file, path).map(|content| send_content(stream, content)),
+        Err(error) => Err(error),
+    };
+    sent.unwrap_or_else(|error| send(stream, &failed("", &error)))
+}
+
+fn send_content(stream: &mut VsockStream, mut content: impl Read) -> Result<(), FrameError> {
     let mut buffer = vec![0; PIECE];
     loop {
-        match file.read(&mut buffer) {
+        match content.read(&mut buffer) {
             Ok(0) => return send(stream, &FromAgent::Done),
             Ok(count) => send(stream, &FromAgent::Data(buffer[..count].to_vec()))?,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

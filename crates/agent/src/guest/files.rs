@@ -7,19 +7,31 @@ use vsock::VsockStream;
 
 use super::links::create_directories;
 use super::response::{failed, respond};
-use crate::archive::{destination, is_file, pack, unpack_file, write_error};
+use crate::archive::{
+    Accepts, Missing, attributes, destination, is_file, link, link_original, unpack_file, write_copy, write_error,
+};
 use crate::protocol::{FrameError, FromAgent, PIECE, ToAgent, receive, send};
 
-/// Unpacks the archive that follows into a directory.
+/// The entries in the responses to [`ToAgent::Get`], [`ToAgent::GetSparse`] and [`ToAgent::GetLinked`].
+pub(super) const PLAIN: Accepts = Accepts { holes: false, links_and_attributes: false, special_files: false };
+pub(super) const SPARSE: Accepts = Accepts { holes: true, links_and_attributes: true, special_files: false };
+pub(super) const LINKED: Accepts = Accepts { holes: false, links_and_attributes: true, special_files: true };
+
+/// Unpacks the archive that follows into a directory. Sends a warning for each attribute that the file system has refused.
 pub(super) fn put(stream: &mut VsockStream, path: &str) -> Result<(), FrameError> {
     let mut pieces = DataReader::new(stream);
-    let unpacked = unpack(&mut pieces, Path::new(path));
+    let mut warnings = Vec::new();
+    let unpacked = unpack(&mut pieces, Path::new(path), &mut warnings);
     // Drain the stream even if unpacking failed, since the response must follow the archive.
     let drained = io::copy(&mut pieces, &mut io::sink());
+
+    for warning in warnings {
+        send(stream, &FromAgent::Warning(warning))?;
+    }
     respond(stream, unpacked.and(drained.map(drop)))
 }
 
-fn unpack(from: &mut impl Read, directory: &Path) -> io::Result<()> {
+fn unpack(from: &mut impl Read, directory: &Path, warnings: &mut Vec<String>) -> io::Result<()> {
     if !directory.is_dir() {
         return Err(io::Error::new(
             io::ErrorKind::NotFound,
@@ -36,16 +48,21 @@ fn unpack(from: &mut impl Read, directory: &Path) -> io::Result<()> {
         if entry.header().entry_type().is_dir() {
             directories.push(entry);
         } else {
-            unpack_entry(&mut entry, directory)?;
+            unpack_entry(&mut entry, directory, warnings)?;
         }
     }
-    directories.iter_mut().rev().try_for_each(|entry| unpack_entry(entry, directory))
+    directories.iter_mut().rev().try_for_each(|entry| unpack_entry(entry, directory, warnings))
 }
 
 /// Unpacks one entry. Unlike on a host, links to directories are followed wherever they lead.
-fn unpack_entry(entry: &mut tar::Entry<'_, impl Read>, directory: &Path) -> io::Result<()> {
-    let Some(path) = destination(entry, directory)?.filter(|path| path != directory) else { return Ok(()) };
-    write_entry(entry, directory, &path).map_err(|error| write_error(path, &error))
+fn unpack_entry(entry: &mut tar::Entry<'_, impl Read>, directory: &Path, warnings: &mut Vec<String>) -> io::Result<()> {
+    let Some(path) = destination(&entry.path()?, directory, 0).filter(|path| path != directory) else { return Ok(()) };
+    write_entry(entry, directory, &path).map_err(|error| write_error(path.clone(), &error))?;
+
+    for name in attributes::restore(entry, &path, "")? {
+        warnings.push(format!("{}: its extended attribute {name} cannot be set", path.display()));
+    }
+    Ok(())
 }
 
 fn write_entry(entry: &mut tar::Entry<'_, impl Read>, directory: &Path, path: &Path) -> io::Result<()> {
@@ -57,29 +74,31 @@ fn write_entry(entry: &mut tar::Entry<'_, impl Read>, directory: &Path, path: &P
     } else if kind.is_dir() && path.is_symlink() {
         create_directories(path, None).map(drop)
     } else if kind.is_hard_link() {
-        // Its target is relative to the archive's root.
-        entry.unpack_in(directory).map(drop)
+        link(&link_original(entry, directory, 0)?, path)
     } else {
         entry.unpack(path).map(drop)
     }
 }
 
-/// Sends a file or directory as an archive, under its own name. Holes in sparse files are sent as zeros unless `is_sparse`,
-/// because some hosts reject sparse archive entries.
-pub(super) fn get(stream: &mut VsockStream, path: &str, is_sparse: bool) -> Result<(), FrameError> {
-    let path = Path::new(path);
-    let mut builder = tar::Builder::new(DataWriter::new(stream));
-    let name = path.file_name().unwrap_or(std::ffi::OsStr::new("root"));
-    let packed = pack(&mut builder, path.to_owned(), name.into(), is_sparse).and_then(|skipped| {
-        let is_special = skipped.iter().any(|skipped| skipped == path);
-        if is_special { Err(io::Error::other("cannot copy a socket, pipe or device")) } else { Ok(()) }
-    });
-    let sent = packed.and_then(|()| builder.finish()).and_then(|()| builder.get_mut().flush());
-    drop(builder);
-    match sent {
-        Ok(()) => send(stream, &FromAgent::Done),
-        Err(error) => send(stream, &failed(&path.display().to_string(), &error)),
+/// Sends a file or directory as an archive, under its own name, without the entries that the host does not accept. A host that
+/// accepts holes also gets a warning for each of those.
+pub(super) fn get(stream: &mut VsockStream, path: &str, accepts: Accepts) -> Result<(), FrameError> {
+    let source = Path::new(path);
+    let name = source.file_name().unwrap_or(std::ffi::OsStr::new("root"));
+    let omissions = match write_copy(DataWriter::new(stream), source.to_owned(), name.into(), accepts) {
+        Ok(omissions) => omissions,
+        Err(error) => return send(stream, &failed(path, &error)),
+    };
+
+    for omission in omissions.iter().filter(|omission| omission.missing == Missing::File) {
+        if omission.path == source {
+            return send(stream, &failed(path, &io::Error::other("cannot copy a socket, pipe or device")));
+        }
+        if accepts.holes {
+            send(stream, &FromAgent::Warning(omission.to_string()))?;
+        }
     }
+    send(stream, &FromAgent::Done)
 }
 
 /// Adapts a stream of [`ToAgent::Data`] messages to [`Read`].
