@@ -61,6 +61,8 @@ fn real_diffs_show_what_a_branch_has_changed() {
     let sibling = branch(&node, &parent);
     sh(&node, &sibling, "echo 2 >/src/one");
     assert_eq!(changes(&node.json(&["diff", &sibling])), ["changed /src/one", "changed /src/two"]);
+    sh(&node, &sibling, "mkdir /stage; ln /src/same /stage/f; echo other >/stage/f; rm -r /stage");
+    assert_eq!(changes(&node.json(&["diff", &sibling, "--path", "/src/same"])), ["changed /src/same"]);
     sh(&node, &sibling, "echo true >/src/program && chmod 755 /src/program");
     let said = node.cli(&["diff", &sibling, "--patch", "--path", "/src/program"]);
     assert_eq!(said.err, "added    /src/program  (mode 755, which is not in the patch)\n");

@@ -25,6 +25,9 @@ const WRITES: u64 = libc::FAN_MODIFY | libc::FAN_CLOSE_WRITE;
 const ENTRY_CHANGES: u64 = libc::FAN_CREATE | libc::FAN_DELETE | libc::FAN_MOVE;
 /// Offset of the directory's handle in an event: after the event's header, the record's header and the file system's ID.
 const HANDLE_OFFSET: usize = 24 + 4 + 8;
+/// Offset of the type of an event's first record, and the type of a record that has a file's own handle.
+const RECORD_TYPE_OFFSET: usize = 24;
+const RECORD_OF_FILE: u8 = 1;
 
 /// The journal and its source.
 #[derive(Default)]
@@ -105,6 +108,14 @@ impl Changes {
             for event in events(&buffer[..len]) {
                 // The kernel counts only the header of each event.
                 queued = queued.saturating_sub(24);
+                // A file that has lost a name may have been written through it, so one of its other names is recorded.
+                if let Some(handle) = relinked_file(event) {
+                    match remaining_name(root, handle) {
+                        Ok(path) => paths.extend(path.map(|path| (path, false))),
+                        Err(error) => is_complete &= error.raw_os_error() == Some(libc::ESTALE),
+                    }
+                    continue;
+                }
                 let Some((mask, handle, name)) = parse(event) else {
                     is_complete = false;
                     continue;
@@ -150,6 +161,28 @@ fn parse(event: &[u8]) -> Option<(u64, &[u8], &[u8])> {
     let (mask, record) = (u64::from_ne_bytes(*event.get(8..)?.first_chunk()?), event.get(HANDLE_OFFSET..)?);
     let (handle, name) = record.split_at_checked(8 + length_at(record)?)?;
     Some((mask, handle, name.split(|byte| *byte == 0).next().filter(|name| !name.is_empty())?))
+}
+
+/// Returns the `file_handle` of a file whose number of links has changed. Only such an event names no directory.
+fn relinked_file(event: &[u8]) -> Option<&[u8]> {
+    let record = event.get(HANDLE_OFFSET..)?;
+    record.get(..8 + length_at(record)?).filter(|_| event[RECORD_TYPE_OFFSET] == RECORD_OF_FILE)
+}
+
+/// Returns one of a file's paths, or `None` if it has none left. Fails if the kernel has none in its cache.
+fn remaining_name(root: &File, handle: &[u8]) -> io::Result<Option<Vec<u8>>> {
+    let file = File::from(sys::open_by_handle(root, handle)?);
+    let path = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
+    let named = fs::symlink_metadata(&path);
+
+    let own = file.metadata()?;
+    if named.is_ok_and(|named| (named.dev(), named.ino()) == (own.dev(), own.ino())) {
+        Ok(Some(path.into_os_string().into_vec()))
+    } else if own.nlink() == 0 {
+        Ok(None)
+    } else {
+        Err(io::Error::other("the file's remaining names are unknown"))
+    }
 }
 
 /// Returns the current path of a directory. That of the root is empty.

@@ -108,8 +108,10 @@ pub(crate) fn has_writer(file: &impl AsFd) -> bool {
 
 /// Creates a non-blocking fanotify group whose events carry a directory's handle and a name.
 pub(crate) fn fanotify_group() -> io::Result<OwnedFd> {
+    // Without `FAN_REPORT_FID`, a change in a file's number of links has no event.
+    let flags = libc::FAN_REPORT_DFID_NAME | libc::FAN_REPORT_FID | libc::FAN_CLOEXEC | libc::FAN_NONBLOCK;
     // SAFETY: the call takes only integers.
-    let fd = unsafe { libc::fanotify_init(libc::FAN_REPORT_DFID_NAME | libc::FAN_CLOEXEC | libc::FAN_NONBLOCK, 0) };
+    let fd = unsafe { libc::fanotify_init(flags, 0) };
     // SAFETY: the call has returned a new descriptor.
     check(fd).map(|()| unsafe { OwnedFd::from_raw_fd(fd) })
 }

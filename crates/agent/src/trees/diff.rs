@@ -22,6 +22,13 @@ pub(crate) struct Difference {
     pub(super) has_same_content: bool,
 }
 
+impl Difference {
+    /// Whether the file itself is unchanged, and has only gained a hard link.
+    fn is_only_linked(&self) -> bool {
+        self.has_same_content && self.old.iter().zip(&self.new).all(|(old, new)| old.has_metadata_of(new))
+    }
+}
+
 pub(crate) type Differences = BTreeMap<TreePath, Difference>;
 
 /// Compares two trees. If their journals reach back to their common ancestor, only the paths in them are read.
@@ -111,7 +118,7 @@ fn compare(
                     let is_untouched = (old.inode, old.times) == (new.inode, new.times) && !is_suspect(&path);
                     if old.is_file() && old.size > 0 && !is_untouched {
                         unread.push(path.clone());
-                    } else if old.has_metadata_of(new) {
+                    } else if is_alike(old, new) {
                         continue;
                     }
                     true
@@ -123,7 +130,7 @@ fn compare(
         for ((path, of_old), of_new) in unread.iter().zip(digests(old, &unread)?).zip(digests(new, &unread)?) {
             let Some(difference) = found.get_mut(path) else { continue };
             difference.has_same_content = of_old == of_new;
-            if of_old == of_new && difference.old.iter().zip(&difference.new).all(|(old, new)| old.has_metadata_of(new)) {
+            if of_old == of_new && difference.old.iter().zip(&difference.new).all(|(old, new)| is_alike(old, new)) {
                 found.remove(path);
             }
         }
@@ -132,6 +139,11 @@ fn compare(
         }
     }
     Ok(found)
+}
+
+/// Whether two nodes with the same content count as equal. A merge needs a file that has gained a link, to link it in the target.
+fn is_alike(old: &Node, new: &Node) -> bool {
+    old.has_metadata_of(new) && (!new.is_file() || new.links <= old.links)
 }
 
 /// Whether all names of the differing files are known. The journal has only the name through which a file was changed.
@@ -162,7 +174,7 @@ pub(crate) fn patches(
         let is_wanted = with_patches && !difference.has_same_content && sizes.iter().all(|size| *size <= TEXT_BYTES_MAX);
         if is_wanted { sizes } else { [0; 2] }
     };
-    let mut rest = found.iter().peekable();
+    let mut rest = found.iter().filter(|(_, difference)| !difference.is_only_linked()).peekable();
     while rest.peek().is_some() {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while let Some((path, difference)) = rest.next_if(|_| bytes < CONTENT_BYTES_MAX && batch.len() < PATHS_MAX) {

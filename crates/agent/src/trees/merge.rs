@@ -94,6 +94,14 @@ impl Merger<'_> {
     fn merge_paths(&mut self, changed: &Differences) -> io::Result<()> {
         let equals_base = self.files_equal_to(changed, None)?;
         let equals_theirs = self.files_equal_to(changed, Some(Side::Theirs))?;
+        // The inodes of the source that have a name which the target lacks.
+        let mut linked = BTreeSet::new();
+        for (path, difference) in changed {
+            if !difference.has_same_content && !equals_theirs.contains(path) {
+                linked.extend(difference.new.iter().filter(|new| new.is_file() && new.links > 1).map(|new| new.inode));
+            }
+        }
+
         for (path, difference) in changed {
             let ours = self.entries[path].ours.clone();
             if ours.as_ref().is_some_and(Node::is_mounted) {
@@ -104,7 +112,18 @@ impl Merger<'_> {
             }
             let nodes = [&difference.old, &ours, &difference.new];
             let is_same = [equals_base.contains(path), equals_theirs.contains(path), difference.has_same_content];
-            let leaf = self.merge_leaf(path, nodes.map(leaf), is_same)?;
+            let mut leaf = self.merge_leaf(path, nodes.map(leaf), is_same)?;
+            // A file that the source has linked is written again, so that all its names share the staged file.
+            if let (Some((node, content)), Some(old), Some(new)) = (&mut leaf, &difference.old, &difference.new)
+                && *content == Content::Of(Side::Ours)
+                && equals_theirs.contains(path)
+                && linked.contains(&new.inode)
+                && node.links == old.links
+                && node.has_metadata_of(new)
+            {
+                node.inode = new.inode;
+                *content = Content::Of(Side::Theirs);
+            }
             let directory = match nodes.map(directory) {
                 [base, Some(ours), Some(theirs)] => Some(self.merge_metadata(path, base, ours, theirs, ours)),
                 [Some(_), ..] => None,

@@ -446,3 +446,15 @@ fn extended_attributes_are_compared_and_merged() {
         assert_eq!(&value, b"v", "{name}");
     }
 }
+
+#[test]
+fn new_hard_link_to_an_unchanged_file_stays_a_link() {
+    let base = files(&[("/a", "1")]);
+    let sides = Sides::new([&base, &base, &base]);
+    fs::hard_link(sides.roots[2].join("a"), sides.roots[2].join("b")).unwrap();
+    sides.journal([(b"/b".to_vec(), false)]);
+
+    assert!(sides.merge(None).is_empty());
+    assert_eq!(sides.ours(), files(&[("/a", "1"), ("/b", "1")]));
+    assert_eq!(fs::metadata(sides.roots[1].join("a")).unwrap().nlink(), 2);
+}
