@@ -1,4 +1,4 @@
-//! Keeps the journal of the root file system up to date, with fanotify, and knows the `cow` volumes, which have none.
+//! Keeps the journal of the root file system up to date, with fanotify, and knows the writable volumes, which have none.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File};
@@ -36,7 +36,7 @@ pub(super) struct Changes {
     pub(super) journal: Mutex<Journal>,
     /// The fanotify group and the root directory.
     source: Option<(File, File)>,
-    /// The `cow` volumes, each with its device number.
+    /// The writable volumes, each with its device number.
     volumes: Mutex<Vec<(Mount, u64)>>,
 }
 
@@ -61,13 +61,14 @@ impl Changes {
 
     /// Records a volume that has just been mounted.
     pub(super) fn add_volume(&self, mount: &Mount) -> io::Result<()> {
-        if mount.mode == Mode::CopyOnWrite {
+        if mount.mode != Mode::ReadOnly {
             self.volumes.lock().push((mount.clone(), fs::metadata(&mount.path)?.dev()));
         }
         Ok(())
     }
 
-    /// Returns the `cow` volumes that no program has moved, covered or unmounted, with symbolic links in their paths resolved.
+    /// Returns the writable volumes that no program has moved, covered or unmounted, with symbolic links in their paths
+    /// resolved.
     pub(super) fn volumes(&self) -> Vec<Mount> {
         let locate = |(mount, device): &(Mount, u64)| {
             let path = fs::canonicalize(&mount.path).ok()?.into_os_string().into_string().ok()?;

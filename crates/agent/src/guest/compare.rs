@@ -1,7 +1,9 @@
 //! Serves the requests of diffs and merges.
 
 use std::cell::RefCell;
+use std::fs;
 use std::io::{self, Read, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -12,9 +14,9 @@ use super::changes::mapped_files;
 use super::response::{refused, respond};
 use super::streams::wait_for;
 use super::{Guest, gate, log};
-use crate::compare::{CompareRequest, SOURCE, Scope, Side, TARGET};
+use crate::compare::{CompareRequest, SCRATCH_DIRECTORIES, SOURCE, Scope, Side, TARGET};
 use crate::protocol::{FrameError, FromAgent, PIECE, ToAgent, receive, send};
-use crate::trees::{self, Filter, Local, Remote};
+use crate::trees::{self, Difference, Filter, Local, Remote};
 
 const TURN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -54,8 +56,15 @@ fn root<'a>(guest: &'a Guest, volumes: &[String], is_writable: bool) -> Local<'a
     // In this order, a file that is unmapped in between has its event.
     let mapped = mapped_files();
     guest.changes.collect();
-    let volumes = volumes.iter().map(|path| path.as_bytes().to_vec()).collect();
-    Local::new(Path::new("/"), &guest.changes.journal, mapped, is_writable).with_volumes(volumes)
+
+    let in_memory = SCRATCH_DIRECTORIES.into_iter().filter(|path| is_in_memory(path));
+    let mounts = volumes.iter().map(String::as_str).chain(in_memory).map(|path| path.as_bytes().to_vec()).collect();
+    Local::new(Path::new("/"), &guest.changes.journal, mapped, is_writable).with_volumes(mounts)
+}
+
+/// Whether a directory is on a tmpfs or an overlay. Only the devices of disks have a major number.
+fn is_in_memory(path: &str) -> bool {
+    fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_dir() && rustix::fs::major(metadata.dev()) == 0)
 }
 
 /// Serves this guest's files until the connection closes, which it does in a branch too.
@@ -94,7 +103,11 @@ fn diff(mut old: Local<'_>, stream: &Shared<'_>, scope: &Scope, with_patches: bo
     // Each write is a packet to the host, so small messages are sent together.
     let mut pending = Vec::new();
     trees::patches(&mut old, &mut new, &found, with_patches, |change, hunks| {
-        for message in hunks.chunks(PIECE).map(|piece| FromAgent::Data(piece.to_vec())).chain([FromAgent::Change(change)]) {
+        let has_other_attributes = found.get(&change.path).is_some_and(Difference::has_other_attributes);
+        let warning = has_other_attributes.then(|| FromAgent::Warning("the extended attributes differ".to_owned()));
+        let pieces = hunks.chunks(PIECE).map(|piece| FromAgent::Data(piece.to_vec()));
+
+        for message in pieces.chain(warning).chain([FromAgent::Change(change)]) {
             send(&mut pending, &message).map_err(io::Error::other)?;
             if pending.len() >= PIECE {
                 stream.borrow_mut().write_all(&std::mem::take(&mut pending))?;

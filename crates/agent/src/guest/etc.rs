@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
+use crate::compare::{CONTAINER_BEGIN, CONTAINER_END, OWN_LINE};
 use crate::sandbox::NAME_SERVER;
 
 /// The hostname during a template build. It also resolves in children, for servers that have cached it.
@@ -14,11 +15,6 @@ pub(super) const HOSTNAME: &str = "/etc/hostname";
 const RESOLVER: &str = "/etc/resolv.conf";
 /// The loopback address to which the hostname resolves, as in Debian.
 pub(super) const HOSTNAME_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 1, 1);
-/// Comment that marks the agent's own line in /etc/hosts. The agent rewrites that line after each fork.
-const OWN_LINE: &str = "# farfork";
-/// The lines in /etc/hosts between which those of a container stand.
-const CONTAINER_BEGIN: &str = "# container: begin\n";
-const CONTAINER_END: &str = "# container: end\n";
 /// Maximum number of earlier hostnames kept in /etc/hosts after repeated forks, for programs that have cached an old name.
 const ANCESTORS_MAX: usize = 16;
 

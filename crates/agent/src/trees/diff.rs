@@ -23,6 +23,15 @@ pub(crate) struct Difference {
 }
 
 impl Difference {
+    /// Whether the new version has other extended attributes than the old one, or has some and is the only one.
+    pub(crate) fn has_other_attributes(&self) -> bool {
+        match (&self.old, &self.new) {
+            (Some(old), Some(new)) => old.attributes != new.attributes,
+            (None, Some(new)) => !new.attributes.is_empty(),
+            (_, None) => false,
+        }
+    }
+
     /// Whether the file itself is unchanged, and has only gained a hard link.
     fn is_only_linked(&self) -> bool {
         self.has_same_content && self.old.iter().zip(&self.new).all(|(old, new)| old.has_metadata_of(new))
@@ -141,7 +150,8 @@ fn compare(
     Ok(found)
 }
 
-/// Whether two nodes with the same content count as equal. A merge needs a file that has gained a link, to link it in the target.
+/// Whether two nodes with the same content count as equal. A merge needs a file that has gained a link, to link it in the
+/// target.
 fn is_alike(old: &Node, new: &Node) -> bool {
     old.has_metadata_of(new) && (!new.is_file() || new.links <= old.links)
 }

@@ -5,7 +5,7 @@ use std::io;
 use glob::{MatchOptions, Pattern};
 
 use super::tree::{TreePath, ancestors, is_valid, is_within};
-use crate::compare::{SCRATCH_DIRECTORIES, Scope};
+use crate::compare::{HOSTS, SCRATCH_DIRECTORIES, Scope, is_system_path};
 
 /// The files that the agent writes in each child.
 pub(crate) const IDENTITY_FILES: [&str; 5] =
@@ -15,7 +15,8 @@ pub(super) const STAGING: &str = "/.farfork-merge";
 
 /// Whether a path is never compared.
 pub(crate) fn is_ignored(path: &[u8]) -> bool {
-    IDENTITY_FILES.iter().chain(&SCRATCH_DIRECTORIES).chain(&[STAGING]).any(|ignored| is_within(path, ignored.as_bytes()))
+    let is_own = IDENTITY_FILES.into_iter().chain([STAGING]).any(|own| own != HOSTS && is_within(path, own.as_bytes()));
+    is_own || is_system_path(path)
 }
 
 /// A parsed [`Scope`].
@@ -34,7 +35,7 @@ impl Filter {
             if !text.starts_with('/') || !is_valid(&path) {
                 Err(invalid(format!("invalid path {text:?}: it must be absolute, and have no `..`")))
             } else if is_ignored(&path) {
-                Err(invalid(format!("{text} is a scratch directory or an identity file, which is never compared")))
+                Err(invalid(format!("{text} belongs to the kernel or to the machine's identity, and is never compared")))
             } else {
                 Ok(path)
             }
@@ -43,14 +44,17 @@ impl Filter {
             Pattern::new(text.trim_end_matches('/'))
                 .map_err(|error| invalid(format!("invalid pattern {text:?}: {}", error.msg)))
         };
-        Ok(Self {
-            roots: if scope.paths.is_empty() {
-                vec![Vec::new()]
-            } else {
-                scope.paths.iter().map(root).collect::<Result<_, _>>()?
-            },
-            excluded: scope.excluded.iter().map(pattern).collect::<Result<_, _>>()?,
-        })
+
+        let mut roots: Vec<TreePath> = scope.paths.iter().map(root).collect::<Result<_, _>>()?;
+        if roots.is_empty() {
+            roots.push(Vec::new());
+        }
+        if roots.iter().any(Vec::is_empty) {
+            // A scan does not reach a scratch directory whose parent is ignored.
+            let scratch = SCRATCH_DIRECTORIES.into_iter().map(str::as_bytes);
+            roots.extend(scratch.filter(|path| ancestors(path).any(is_ignored)).map(<[u8]>::to_vec));
+        }
+        Ok(Self { roots, excluded: scope.excluded.iter().map(pattern).collect::<Result<_, _>>()? })
     }
 
     pub(super) fn covers(&self, path: &[u8]) -> bool {
@@ -85,15 +89,22 @@ mod tests {
         }
         let left_out =
             ["/src", "/src/apple", "/src/app/a/__pycache__/b", "/src/app/a.o", "/src/app/build/a", "/src/app/.git/index"];
-        for path in left_out.into_iter().chain(["/etc/hosts"]) {
+        for path in left_out.into_iter().chain(["/etc/hostname"]) {
             assert!(!narrow.covers(path.as_bytes()), "{path}");
         }
-        assert!(filter(&["/"], &[]).unwrap().covers(b"/tmpfile"));
+
+        let whole = filter(&["/"], &[]).unwrap();
+        for path in ["/device", "/tmp/a", "/run/a", "/dev/shm/a", "/etc/hosts"] {
+            assert!(whole.covers(path.as_bytes()), "{path}");
+        }
+        for path in ["/dev/null", "/run/farfork-variables", "/etc/machine-id"] {
+            assert!(!whole.covers(path.as_bytes()), "{path}");
+        }
     }
 
     #[test]
     fn invalid_scopes_are_refused() {
-        for path in ["", "src", "/a/../b", "/tmp/a", "/a\0"] {
+        for path in ["", "src", "/a/../b", "/proc/a", "/a\0"] {
             assert!(filter(&[path], &[]).is_err(), "{path}");
         }
         assert!(filter(&[], &["[a"]).is_err());

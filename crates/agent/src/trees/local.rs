@@ -1,10 +1,10 @@
 //! A directory of this guest as a tree. Other file systems that are mounted within it are not part of it, except for the
-//! volumes that it is given.
+//! volumes and scratch directories that it is given. Its /etc/hosts lacks the lines with the machine's own names.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -15,12 +15,17 @@ use rustix::io::Errno;
 use types::Digest;
 
 use super::apply::Transaction;
-use super::filter::STAGING;
+use super::filter::{STAGING, is_ignored};
 use super::journal::Journal;
 use super::tree::{
-    CONTENT_BYTES_MAX, Changed, Node, Range, Request, Response, Tree, TreePath, ancestors, at, is_valid, volume_of,
+    CONTENT_BYTES_MAX, Changed, Node, Range, Request, Response, Step, Tree, TreePath, ancestors, at, is_valid, is_within,
+    volume_of,
 };
 use crate::archive::attributes;
+use crate::compare::{HOSTS, Hosts, split_hosts};
+
+/// Maximum size of an /etc/hosts whose lines are told apart. It is kept in memory.
+const HOSTS_BYTES_MAX: u64 = 16 << 20;
 
 /// A directory of this guest.
 pub(crate) struct Local<'a> {
@@ -28,7 +33,7 @@ pub(crate) struct Local<'a> {
     journal: &'a Mutex<Journal>,
     /// Files that may change without an entry in the journal.
     mapped: Vec<TreePath>,
-    /// Mount points of the volumes that are part of the tree.
+    /// Mount points of the volumes and scratch directories that are part of the tree.
     volumes: Vec<TreePath>,
     /// `None` if the tree is read-only.
     transaction: Option<Transaction>,
@@ -58,6 +63,8 @@ impl<'a> Local<'a> {
     fn changed_after(&self, batch: Option<u64>) -> Changed {
         let mut changed = self.journal.lock().changed_after(batch);
         changed.paths.extend(self.mapped.iter().map(|path| (path.clone(), false)));
+        // Writes to it cause no events, since each fork makes one.
+        changed.paths.push((HOSTS.as_bytes().to_vec(), false));
         // The journal covers only the root file system.
         changed.paths.extend(self.volumes.iter().map(|path| (path.clone(), true)));
         changed
@@ -66,10 +73,45 @@ impl<'a> Local<'a> {
     /// Describes a path whose ancestors are directories. Inode numbers are unique within the tree.
     fn stat(&self, path: &[u8]) -> io::Result<Option<Node>> {
         let volume = volume_of(&self.volumes, path);
-        let node = stat(self.root, path, path.is_empty() || volume.is_some_and(|index| self.volumes[index] == path))?;
+        // /dev is entered on the way to /dev/shm.
+        let is_entered =
+            path.is_empty() || self.volumes.iter().any(|volume| volume == path || is_ignored(path) && is_within(volume, path));
+        let Some(mut node) = stat(self.root, path, is_entered)? else { return Ok(None) };
+
         // The inode numbers of ext4 have 32 bits.
-        let tag = volume.map_or(0, |index| (index as u64 + 1) << 56);
-        Ok(node.map(|node| Node { inode: node.inode ^ tag, ..node }))
+        node.inode ^= volume.map_or(0, |index| (index as u64 + 1) << 56);
+        if node.is_file()
+            && let Some(hosts) = self.hosts_at(path)?
+        {
+            node.size = hosts.shared.len() as u64;
+        }
+        Ok(Some(node))
+    }
+
+    /// Returns the lines of /etc/hosts, or `None` for a file that is compared as it is.
+    fn hosts_at(&self, path: &[u8]) -> io::Result<Option<Hosts>> {
+        if path != HOSTS.as_bytes() {
+            return Ok(None);
+        }
+        let Some(file) = unless_gone(self.open(path))? else { return Ok(None) };
+
+        let mut content = Vec::new();
+        file.take(HOSTS_BYTES_MAX + 1).read_to_end(&mut content)?;
+        Ok((content.len() as u64 <= HOSTS_BYTES_MAX).then(|| split_hosts(&content)))
+    }
+
+    /// Appends this machine's own lines to the /etc/hosts that a merge has staged.
+    fn keep_own_hosts(&mut self) -> io::Result<()> {
+        let is_hosts = |step: &Step| step.path == HOSTS.as_bytes() && step.old.as_ref().is_some_and(Node::is_file);
+        let Some(index) = self.transaction()?.steps.iter().position(is_hosts) else { return Ok(()) };
+        let own = self.hosts_at(HOSTS.as_bytes())?.unwrap_or_default().own;
+
+        let transaction = self.transaction()?;
+        let Step { new: Some(node), content: Some(number), .. } = &mut transaction.steps[index] else { return Ok(()) };
+        let offset = node.size;
+        node.size = offset.saturating_add(own.len() as u64);
+        let part = (*number, offset, own);
+        transaction.write(&[part])
     }
 
     fn stat_all(&self, paths: &[TreePath]) -> io::Result<Vec<Option<Node>>> {
@@ -108,6 +150,10 @@ impl<'a> Local<'a> {
     }
 
     fn digest(&self, path: &[u8]) -> io::Result<Option<Digest>> {
+        if let Some(hosts) = self.hosts_at(path)? {
+            return Ok(Some(Digest::of(blake3::hash(&hosts.shared).as_bytes())));
+        }
+
         let Some(mut file) = unless_gone(self.open(path))? else { return Ok(None) };
         let mut hasher = blake3::Hasher::new();
         io::copy(&mut file, &mut hasher)?;
@@ -116,8 +162,14 @@ impl<'a> Local<'a> {
 
     /// Reads a range, or less if the file has shrunk or is gone.
     fn read(&self, (path, offset, len): &Range) -> io::Result<Vec<u8>> {
+        let len = usize::try_from(CONTENT_BYTES_MAX.min(*len)).map_err(io::Error::other)?;
+        if let Some(hosts) = self.hosts_at(path)? {
+            let start = usize::try_from(*offset).map_err(io::Error::other)?;
+            return Ok(hosts.shared.into_iter().skip(start).take(len).collect());
+        }
+
         let Some(file) = unless_gone(self.open(path))? else { return Ok(Vec::new()) };
-        let mut data = vec![0; usize::try_from(CONTENT_BYTES_MAX.min(*len)).map_err(io::Error::other)?];
+        let mut data = vec![0; len];
         let count = file.read_at(&mut data, *offset)?;
         data.truncate(count);
         Ok(data)
@@ -145,6 +197,7 @@ impl Tree for Local<'_> {
             Request::Write(parts) => self.transaction()?.write(&parts).map(|()| Response::Done)?,
             Request::Plan(steps) => self.transaction()?.plan(steps).map(|()| Response::Done)?,
             Request::Commit => {
+                self.keep_own_hosts()?;
                 let paths: Vec<TreePath> = self.transaction()?.steps.iter().map(|step| step.path.clone()).collect();
                 let nodes = self.stat_all(&paths)?;
                 self.transaction()?.commit(&nodes).map(|()| Response::Done)?
@@ -189,13 +242,15 @@ fn stat(root: &Path, path: &[u8], is_entered: bool) -> io::Result<Option<Node>> 
             FileType::Symlink => (0, fs::read_link(&location)?.into_os_string().into_vec()),
             _ => (rustix::fs::makedev(found.stx_rdev_major, found.stx_rdev_minor), Vec::new()),
         };
+        // The layers of an overlay have devices without a major number, and their inode numbers overlap.
+        let layer = if found.stx_dev_major == 0 { u64::from(found.stx_dev_minor) << 36 } else { 0 };
         Ok(Some(Node {
             mode: found.stx_mode.into(),
             owner: (found.stx_uid, found.stx_gid),
             attributes: attributes::read(&location)?,
             size,
             target,
-            inode: found.stx_ino,
+            inode: found.stx_ino ^ layer,
             links: found.stx_nlink,
             times: [found.stx_mtime, found.stx_ctime].map(|time| (time.tv_sec, time.tv_nsec)),
         }))

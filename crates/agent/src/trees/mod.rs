@@ -23,7 +23,7 @@ mod tests;
 mod text;
 mod tree;
 
-pub(crate) use diff::{differences, patches};
+pub(crate) use diff::{Difference, differences, patches};
 pub(crate) use filter::{Filter, IDENTITY_FILES, is_ignored};
 pub(crate) use journal::Journal;
 pub(crate) use local::Local;

@@ -299,7 +299,7 @@ fn files_of_different_boots_are_compared_by_content() {
 #[test]
 fn excluded_files_survive_the_removal_of_their_directory() {
     let base = files(&[("/d/gone", "1"), ("/d/kept.o", "1"), ("/etc/hostname", "base")]);
-    let sides = Sides::new([&base, &base, &files(&[("/etc/hostname", "child"), ("/tmp/scratch", "1")])]);
+    let sides = Sides::new([&base, &base, &files(&[("/etc/hostname", "child"), ("/run/farfork-variables", "1")])]);
     let scope = Scope { paths: Vec::new(), excluded: vec!["*.o".to_owned()] };
     sides.merge_into(&mut sides.tree(1), &scope, None).unwrap();
     assert_eq!(sides.ours(), files(&[("/d/kept.o", "1"), ("/etc/hostname", "base")]));
@@ -457,4 +457,20 @@ fn new_hard_link_to_an_unchanged_file_stays_a_link() {
     assert!(sides.merge(None).is_empty());
     assert_eq!(sides.ours(), files(&[("/a", "1"), ("/b", "1")]));
     assert_eq!(fs::metadata(sides.roots[1].join("a")).unwrap().nlink(), 2);
+}
+
+#[test]
+fn scratch_directories_and_hosts_are_merged_without_the_names_of_the_source() {
+    let own = |name: &str| format!("127.0.1.1 {name} # farfork\n");
+    let base = files(&[("/etc/hosts", &format!("a\n{}", own("base"))), ("/dev/shm/f", "1"), ("/tmp/f", "1")]);
+    let ours = files(&[("/etc/hosts", &format!("a\n{}", own("ours"))), ("/dev/shm/f", "1"), ("/tmp/f", "1")]);
+    let theirs = files(&[("/etc/hosts", &format!("a\n{}b\n", own("theirs"))), ("/dev/shm/f", "22"), ("/tmp/f", "22")]);
+    let sides = Sides::new([&base, &ours, &theirs]);
+    assert!(differences(&mut sides.tree(0), &mut sides.tree(1), &Filter::new(&Scope::default()).unwrap()).unwrap().is_empty());
+
+    assert!(sides.merge(None).is_empty());
+    assert_eq!(
+        sides.ours(),
+        files(&[("/etc/hosts", &format!("a\nb\n{}", own("ours"))), ("/dev/shm/f", "22"), ("/tmp/f", "22")])
+    );
 }
