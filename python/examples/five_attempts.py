@@ -44,7 +44,7 @@ with farfork.Client().fork("py", lifetime=600) as (main,):
         # Work on the main machine continues, even in the same file.
         main.write("/repo/stats.py", '"""Statistics."""\n\n\n' + CODE)
         winner = attempts[attempts.map(attempt).index(True)]
-        print(winner.diff(paths="/repo", patch=True).patch, end="")
+        print(winner.diff(paths="/repo", exclude="__pycache__", patch=True).patch, end="")
         main.merge(winner, paths="/repo", exclude="__pycache__")
     assert passes(main) and main.read("/repo/stats.py").startswith(b'"""Statistics."""')
     print("merged attempt", attempts.index(winner) + 1, "and the test passes")

@@ -5,7 +5,7 @@ from ._blocking import Client, Job, Machine, Machines
 from ._builds import Template
 from ._errors import CommandError, ConflictError, Error, GuestError
 from ._events import ClusterEvent
-from ._history import Change, Checkpoint, Claim, Diff, Effect, Event, Log
+from ._history import Change, Checkpoint, Claim, Diff, Effect, Event, IncompleteError, Log
 from ._jobs import TaskResult
 from ._machines import FirstResult, Result, Terms
 from ._networks import Group, GroupSnapshot, Network, NetworkMember
@@ -32,6 +32,7 @@ __all__ = [
     "Group",
     "GroupSnapshot",
     "GuestError",
+    "IncompleteError",
     "Job",
     "Log",
     "Machine",

@@ -7,12 +7,14 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, TypeVar
 
+from ._errors import Error
+
 T = TypeVar("T")
 
 
 @dataclass(frozen=True)
 class Change:
-    """A path that differs. `patch` is a unified diff, if one was requested and the file is text."""
+    """A path that differs. `patch` is in Git's format, if one was requested and the path is a file or a link."""
 
     path: str
     change: Literal["added", "changed", "removed"]
@@ -42,8 +44,19 @@ class Diff:
 
     @property
     def patch(self) -> str:
-        """The patches of all text files."""
+        """The patch of all changes, for `git apply`."""
         return "".join(change.patch or "" for change in self.changes)
+
+
+class IncompleteError(Error):
+    """A diff or merge lacks some changes. `paths` maps each to the cause. `result` has the rest, which a merge applies."""
+
+    def __init__(self, paths: dict[str, str], result: Diff) -> None:
+        path, cause = next(iter(paths.items()))
+        more = f" and {len(paths) - 1} more" if len(paths) > 1 else ""
+        super().__init__("INCOMPLETE", f"the result lacks {path!r} ({cause}){more}", "copy these paths, or exclude them")
+        self.paths = paths
+        self.result = result
 
 
 @dataclass(frozen=True)
@@ -98,7 +111,11 @@ def parse_all(kind: type[T], items: Iterable[Mapping[str, Any]]) -> list[T]:
 
 
 def parse_diff(response: Mapping[str, Any]) -> Diff:
-    return Diff(parse_all(Change, response["changes"]), parse_all(Effect, response["effects"]), response.get("left_out", {}))
+    """Returns the result of a diff or merge, or raises `IncompleteError`."""
+    result = Diff(parse_all(Change, response["changes"]), parse_all(Effect, response["effects"]), response.get("left_out", {}))
+    if paths := response.get("incomplete"):
+        raise IncompleteError(paths, result)
+    return result
 
 
 def as_list(texts: str | Iterable[str]) -> list[str]:

@@ -419,7 +419,7 @@ class BaseMachine(ABC, Generic[N]):
         prefer: Literal["ours", "theirs"] | None = None,
         dry_run: bool = False,
     ) -> Diff:
-        """Applies the file changes of `source` to this machine, and returns them. Raises `ConflictError` instead of a part."""
+        """Applies the file changes of `source` here, and returns them. Raises `ConflictError` or `IncompleteError`."""
         fields = {"paths": as_list(paths), "exclude": as_list(exclude), "prefer": prefer, "dry_run": dry_run}
         response = await self._api.call("POST", "/v1/merges", source=id_of(source), into=self.id, base=id_of(base), **fields)
         if warning := response.get("warning"):

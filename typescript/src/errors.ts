@@ -33,6 +33,28 @@ export class ConflictError extends FarforkError {
   }
 }
 
+/** A diff or merge lacks some changes. */
+export class IncompleteError<Result = unknown> extends FarforkError {
+  override name = "IncompleteError";
+
+  constructor(
+    /** The cause for each path whose changes are missing. */
+    readonly paths: Readonly<Record<string, string>>,
+    /** The other changes, which a merge has applied. */
+    readonly result: Result,
+  ) {
+    const [first, ...others] = Object.entries(paths);
+    const more = others.length ? ` and ${others.length} more` : "";
+    super("INCOMPLETE", `the result lacks ${first?.[0]} (${first?.[1]})${more}`, "copy these paths, or exclude them");
+  }
+}
+
+/** Returns the result of a diff or merge, or throws `IncompleteError`. */
+export function ifComplete<Result extends { changes: unknown; incomplete?: Record<string, string> }>(result: Result): Result {
+  if (result.incomplete) throw new IncompleteError(result.incomplete, result);
+  return result;
+}
+
 export function errorOf(body: { code: string; message: string; remedy: string }): FarforkError {
   return new FarforkError(body.code, body.message, body.remedy);
 }

@@ -1,6 +1,6 @@
 /** Machines and groups of machines. */
 
-import { CommandError, ConflictError, errorOf, FarforkError, hasCode } from "./errors.js";
+import { CommandError, ConflictError, errorOf, FarforkError, hasCode, ifComplete } from "./errors.js";
 import type { Api, Cancellable, Schemas } from "./http.js";
 import { argumentsOf, type Command, forkFields, joinsOf, mountOf, type Terms } from "./terms.js";
 
@@ -252,17 +252,18 @@ export class Machine implements AsyncDisposable {
     await this.#api.call("post", "/v1/machines/{id}/snapshot", { path: this.#path, body: { name } });
   }
 
-  /** Returns the files that differ from `old`. */
+  /** Returns the files that differ from `old`. Throws `IncompleteError` if the result lacks a change. */
   async diff({ old, paths, exclude, patch, signal }: DiffOptions = {}): Promise<Schemas["DiffAnswer"]> {
-    return this.#api.call("post", "/v1/diffs", { body: { new: this.id, old: old && idOf(old), paths, exclude, patch }, signal });
+    const body = { new: this.id, old: old && idOf(old), paths, exclude, patch };
+    return ifComplete(await this.#api.call("post", "/v1/diffs", { body, signal }));
   }
 
-  /** Applies the file changes of `source` to this machine, and returns them. Throws `ConflictError` instead of applying a part. */
+  /** Applies the file changes of `source` to this machine, and returns them. Throws `ConflictError` or `IncompleteError`. */
   async merge(source: Side, { base, paths, exclude, prefer, dryRun, signal }: MergeOptions = {}): Promise<Schemas["MergeAnswer"]> {
     const body = { source: idOf(source), into: this.id, base: base && idOf(base), paths, exclude, prefer, dry_run: dryRun };
     const answer = await this.#api.call("post", "/v1/merges", { body, signal });
     if (answer.conflicts.length) throw new ConflictError(answer.conflicts);
-    return answer;
+    return ifComplete(answer);
   }
 
   /** Replaces this machine with `child`, which continues under this machine's ID. The child's own ID ceases to exist. */

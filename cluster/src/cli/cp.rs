@@ -48,12 +48,12 @@ const ATTRIBUTE_NAMESPACE: &str = "user.";
 /// Copy files and directories to or from a machine
 ///
 /// If the destination is a directory, the source is copied into it; otherwise it is the path of the copy. A source of the form
-/// `DIR/.` stands for the contents of DIR. Modes, times, hard links and extended attributes are
-/// preserved. New files belong to root in a machine, and to you here. A symbolic link given as the source is followed; links inside a directory are copied as links. A guest
-/// can never cause writes outside the destination directory.
+/// `DIR/.` stands for the contents of DIR. Modes, times, hard links and extended attributes are preserved. New files belong to
+/// root in a machine, and to you here. A symbolic link given as the source is followed; links inside a directory are copied as
+/// links. A guest can never cause writes outside the destination directory.
 ///
-/// Sockets, pipes and devices cannot be copied, and of a guest's extended attributes only those named `user.*`. Each is named on
-/// stderr, and the exit status is then 5. The copy fails if a file changes meanwhile, unless it only grows.
+/// Sockets, pipes and devices cannot be copied, and of a guest's extended attributes only those named `user.*`. Each is named
+/// on stderr, and the exit status is then 5. The copy fails if a file changes meanwhile, unless it only grows.
 ///
 /// A file is replaced only once its copy is complete. It keeps its owner and mode, and becomes executable if the source is.
 ///

@@ -19,8 +19,8 @@ use super::progress::Progress;
 /// Show the files that were added, changed or removed
 ///
 /// Each side is a template, a running machine or a checkpoint. With one side, shows what it has changed
-/// since it was forked or branched. Scratch directories and identity files are left out. So are mounts other than `cow`
-/// volumes, which stderr names.
+/// since it was forked or branched. The kernel's directories and identity files are left out. If the result may lack a change,
+/// as below a mount that cannot be compared, stderr names the path and the exit status is 5.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -34,7 +34,7 @@ pub struct DiffArguments {
     /// The new side
     #[arg(value_name = "B", value_parser = id_digest_or_name)]
     second: Option<String>,
-    /// Print a unified diff of each text file. The other paths and the effects go to stderr
+    /// Print a patch in Git's format. The effects, and changes that it cannot hold, go to stderr
     #[arg(short, long)]
     patch: bool,
     #[command(flatten)]
@@ -54,8 +54,8 @@ struct Scope {
 /// Merge the files of one machine into another, completely or not at all
 ///
 /// Applies what CHILD has changed since the common ancestor, which each merge moves forward. Text that both have changed is
-/// merged by lines. A conflict changes nothing, and exits with status 6. Memory and processes are never merged; see
-/// `farfork adopt`.
+/// merged by lines. A conflict changes nothing, and exits with status 6. If some paths cannot be merged, as below a mount, the
+/// others are, and the status is 5. Memory and processes are never merged; see `farfork adopt`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -90,11 +90,13 @@ pub(crate) async fn diff(arguments: DiffArguments, context: &Context) -> Result<
     let progress = Progress::start(format!("comparing {new}"));
     let answer = context.client.diff(&DiffRequest { new, old, paths, exclude, patch }).await?;
     drop(progress);
-    print_left_out(&answer.value.left_out, context);
+    print_omissions(&answer.value.left_out, &answer.value.incomplete, context);
+    let code = if answer.value.incomplete.is_empty() { Code::Ok } else { Code::Partial };
+
     let (changes, effects) = (&answer.value.changes, effects_table(&answer.value.effects));
     if !patch || context.output == Output::Json {
         context.output.answer(&answer.raw, || changes.iter().map(line).chain([effects]).collect())?;
-        return Ok(Code::Ok.into());
+        return Ok(code.into());
     }
     let is_terminal = std::io::stdout().is_terminal();
     for change in changes {
@@ -105,16 +107,9 @@ pub(crate) async fn diff(arguments: DiffArguments, context: &Context) -> Result<
             Some(patch) => print(patch.as_bytes())?,
             None => {}
         }
-        // `patch` and `git apply` create files without the executable bits.
-        let new_program = change.new.as_ref().filter(|new| change.old.is_none() && new.mode & 0o111 != 0);
-        if change.patch.is_none() || !details(change).is_empty() {
-            stderr_text!("{}", line(change));
-        } else if let Some(new) = new_program {
-            stderr_line!("{}  (mode {:o}, which is not in the patch)", line(change).trim_end(), new.mode);
-        }
     }
     stderr_text!("{effects}");
-    Ok(Code::Ok.into())
+    Ok(code.into())
 }
 
 pub(crate) async fn merge(arguments: MergeArguments, context: &Context) -> Result<ExitCode, CliError> {
@@ -126,7 +121,7 @@ pub(crate) async fn merge(arguments: MergeArguments, context: &Context) -> Resul
     let answer = context.client.merge(&MergeRequest { source, into, base, paths, exclude, prefer, dry_run }).await?;
     drop(progress);
     let (merged, into) = (&answer.value, shown_as(&given, answer.value.into));
-    print_left_out(&merged.left_out, context);
+    print_omissions(&merged.left_out, &merged.incomplete, context);
     merged.warning.iter().for_each(|warning| stderr_line!("warning: {}", one_line(warning)));
     context.output.answer(&answer.raw, || {
         let conflicts = merged.conflicts.iter().map(|conflict| {
@@ -143,21 +138,29 @@ pub(crate) async fn merge(arguments: MergeArguments, context: &Context) -> Resul
             (false, _) => {
                 format!("{into} is unchanged; settle the conflicts with --ours or --theirs, or leave them out with --exclude")
             }
+            (true, 0) if !merged.incomplete.is_empty() => format!("nothing else to merge{scope}"),
             (true, 0) => format!("nothing to merge{scope}"),
             (true, _) if dry_run => format!("{into} is unchanged, since this is a dry run"),
             (true, _) => format!("merged into {into}"),
         };
         merged.changes.iter().map(line).chain(conflicts).chain([outcome + "\n", effects_table(&merged.effects)]).collect()
     })?;
-    Ok(if merged.conflicts.is_empty() { Code::Ok } else { Code::Conflict }.into())
+
+    let code = match (merged.conflicts.is_empty(), merged.incomplete.is_empty()) {
+        (false, _) => Code::Conflict,
+        (true, false) => Code::Partial,
+        (true, true) => Code::Ok,
+    };
+    Ok(code.into())
 }
 
-/// Names what was not compared, unless the JSON output has it.
-fn print_left_out(left_out: &BTreeMap<String, String>, context: &Context) {
+/// Names what was not compared and what the result lacks, unless the JSON output has it.
+fn print_omissions(left_out: &BTreeMap<String, String>, incomplete: &BTreeMap<String, String>, context: &Context) {
     if context.output == Output::Json {
         return;
     }
-    for (path, reason) in left_out {
+
+    for (path, reason) in left_out.iter().filter(|(path, _)| !incomplete.contains_key(*path)) {
         let why = match reason.as_str() {
             "volume" => "a volume that is not compared",
             "mount" => "another file system is mounted there",
@@ -165,6 +168,12 @@ fn print_left_out(left_out: &BTreeMap<String, String>, context: &Context) {
             other => other,
         };
         stderr_line!("left out  {}  ({})", one_line(path), one_line(why));
+    }
+    for (path, cause) in incomplete {
+        stderr_line!("incomplete  {}  ({})", one_line(path), one_line(cause));
+    }
+    if !incomplete.is_empty() {
+        stderr_line!("  try: copy these paths with `farfork cp`, or leave them out with --exclude");
     }
 }
 

@@ -163,6 +163,8 @@ test("history and snapshots", async () => {
   assert.equal((await parent.merge(one)).changes[0].path, "/note");
   await assert.rejects(parent.merge(other), (error) => error instanceof ConflictError && error.conflicts[0].path === "/note");
   assert.match((await parent.diff({ old: saved, patch: true })).changes[0].patch ?? "", /-base\n\+/);
+  await other.run("mkdir /empty", { user: "root" });
+  await assert.rejects(other.diff({ patch: true }), { name: "IncompleteError", code: "INCOMPLETE", message: /\/empty/ });
   assert.ok((await one.claim("mail")).is_won);
   await one.record("mail", "sent");
   const lost = await other.claim("mail");

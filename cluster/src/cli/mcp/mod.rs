@@ -162,6 +162,8 @@ impl ServerHandler for Server {
         }
 
         let result = match outcome {
+            // A diff or merge that lacks some changes.
+            Ok(value) if value["incomplete"].is_object() => CallToolResult::error(vec![ContentBlock::text(value.to_string())]),
             Ok(value) => CallToolResult::success(vec![ContentBlock::text(value.to_string())]),
             Err(failure) => CallToolResult::error(vec![ContentBlock::text(json!(failure.body()).to_string())]),
         };

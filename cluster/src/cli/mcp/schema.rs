@@ -136,7 +136,7 @@ pub(super) enum Tool {
         /// Glob patterns to leave out, such as `__pycache__`.
         #[serde(default)]
         exclude: Vec<String>,
-        /// Whether to include a unified diff of each text file.
+        /// Whether to include a patch of each text file, in Git's format.
         #[serde(default)]
         patch: bool,
     },

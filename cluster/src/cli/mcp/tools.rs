@@ -424,6 +424,13 @@ fn as_json<T>(answer: &Parsed<T>) -> Result<Value, CliError> {
 
 /// Cuts the lists of a diff or merge to [`TEXT_BYTES_MAX`], and says how many entries are left out.
 fn with_first_changes(mut answer: Value) -> Value {
+    // A binary patch would use up the room, and its reader can make nothing of it.
+    for change in answer.get_mut("changes").and_then(Value::as_array_mut).into_iter().flatten() {
+        if change["patch"].as_str().is_some_and(|patch| patch.contains("\nGIT binary patch\n")) {
+            change["patch"] = "(a binary patch, which is left out)".into();
+        }
+    }
+
     for list in ["changes", "conflicts"] {
         let Some(Value::Array(entries)) = answer.get_mut(list) else { continue };
         let (count, mut bytes) = (entries.len(), 0);
@@ -433,6 +440,19 @@ fn with_first_changes(mut answer: Value) -> Value {
         });
         if entries.len() < count {
             answer[format!("{list}_left_out")] = (count - entries.len()).into();
+        }
+    }
+
+    if let Some(Value::Object(paths)) = answer.get_mut("incomplete") {
+        let count = paths.len();
+        let mut bytes = 0;
+        paths.retain(|path, cause| {
+            bytes += path.len() + cause.as_str().map_or(0, str::len);
+            bytes <= TEXT_BYTES_MAX
+        });
+        let left_out = count - paths.len();
+        if left_out > 0 {
+            answer["incomplete_left_out"] = left_out.into();
         }
     }
     answer

@@ -2,6 +2,8 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::os::unix::fs::MetadataExt;
+use std::process::Command;
 
 use serde_json::{Value, json};
 
@@ -49,13 +51,17 @@ fn real_diffs_show_what_a_branch_has_changed() {
         "removed /src/old/deep/a",
         "changed /src/script",
         "changed /src/text",
+        "added /tmp/x",
     ];
     assert_eq!(changes(&node.json(&["diff", &child])), expected);
     let said = node.cli(&["diff", &child, "--patch", "--path", "/src/text", "--path", "/src/script"]);
-    assert_eq!(said.out, "--- a/src/text\n+++ b/src/text\n@@ -1,6 +1,6 @@\n 1\n 2\n-3\n+three\n 4\n 5\n 6\n");
-    assert_eq!(said.err, "changed  /src/script  (mode 644 -> mode 700)\n");
+    let of_script = "diff --git a/src/script b/src/script\nold mode 100644\nnew mode 100755\n";
+    let of_text =
+        "diff --git a/src/text b/src/text\n--- a/src/text\n+++ b/src/text\n@@ -1,6 +1,6 @@\n 1\n 2\n-3\n+three\n 4\n 5\n 6\n";
+    assert_eq!(said.out, [of_script, of_text].concat());
+    assert!(said.code == Some(5) && said.err.starts_with("incomplete  /src/script  (a patch holds only"), "{said:?}");
     assert_eq!(changes(&node.json(&["diff", &parent, &child, "--path", "/src/later"])), ["removed /src/later"]);
-    assert_eq!(changes(&node.json(&["diff", BASE.name, &child, "--exclude", "/src/*"])), ["added /src"]);
+    assert_eq!(changes(&node.json(&["diff", BASE.name, &child, "--exclude", "/src/*"])), ["added /src", "added /tmp/x"]);
 
     // A write through one name changes the other too.
     let sibling = branch(&node, &parent);
@@ -63,17 +69,19 @@ fn real_diffs_show_what_a_branch_has_changed() {
     assert_eq!(changes(&node.json(&["diff", &sibling])), ["changed /src/one", "changed /src/two"]);
     sh(&node, &sibling, "mkdir /stage; ln /src/same /stage/f; echo other >/stage/f; rm -r /stage");
     assert_eq!(changes(&node.json(&["diff", &sibling, "--path", "/src/same"])), ["changed /src/same"]);
-    sh(&node, &sibling, "echo true >/src/program && chmod 755 /src/program");
-    let said = node.cli(&["diff", &sibling, "--patch", "--path", "/src/program"]);
-    assert_eq!(said.err, "added    /src/program  (mode 755, which is not in the patch)\n");
+    patch_is_applied_by_git(&node, &sibling);
     let said = node.cli(&["merge", &sibling, "--into", &parent, "--path", "/scr"]);
     assert_eq!((said.out.as_str(), said.err.as_str()), ("nothing to merge in /scr\n", "left out  /scr  (no such path)\n"));
     node.json(&["snapshot", &sibling, "saved"]);
     assert_eq!(changes(&node.json(&["diff", BASE.name, "saved", "--path", "/src/two"])), ["added /src/two"]);
 
     sh(&node, &child, "mkdir /scratch && mount -t tmpfs none /scratch && ln -s src /alias");
-    let left_out = node.json(&["diff", &child, "--exclude", "*.o"])["left_out"].take();
-    assert_eq!(left_out, json!({ "*.o": "excluded", "/scratch": "mount" }));
+    let left_out = node.json(&["diff", &child, "--exclude", "*.o", "--exclude", "/scratch"])["left_out"].take();
+    assert_eq!(left_out, json!({ "*.o": "excluded", "/scratch": "excluded" }));
+    for arguments in [&["diff", &child][..], &["merge", &child, "--into", &parent, "--dry-run"]] {
+        let said = node.cli(arguments);
+        assert!(said.code == Some(5) && said.err.starts_with("incomplete  /scratch "), "{said:?}");
+    }
 
     sh(&node, &child, "ln -s /alias/../src/new /src/app && ln -s loop /loop && ln -s scratch /mounted");
     assert_eq!(changes(&node.json(&["diff", &child, "--path", "/alias/text"])), ["changed /src/text"]);
@@ -100,6 +108,28 @@ fn real_diffs_show_what_a_branch_has_changed() {
     assert_eq!(node.json(&["ls", "--all"])["machines"].as_array().unwrap().len(), 3, "no temporary machine is left");
 }
 
+/// `machine` is a branch of one that has [`REPOSITORY`].
+fn patch_is_applied_by_git(node: &Node, machine: &str) {
+    let work = "cd /src; printf 'c\\0' >binary; chmod +x script; mkdir new; cd new; \
+                printf 'caf\\351' >latin; : >empty; ln -s latin link";
+    sh(node, machine, work);
+    let said = node.cli(&["diff", machine, "--patch", "--path", "/src/binary", "--path", "/src/script", "--path", "/src/new"]);
+    assert_eq!(said.code, Some(0), "{said:?}");
+
+    let checkout = tempfile::tempdir().unwrap();
+    let at = |name: &str| checkout.path().join(name);
+    for (name, content) in [("binary", "b\0"), ("script", "s\n"), ("patch", said.out.as_str())] {
+        std::fs::write(at(name), content).unwrap();
+    }
+    let applied = Command::new("git").args(["apply", "-p2", "patch"]).current_dir(checkout.path()).output().unwrap();
+    assert!(applied.status.success(), "{applied:?}");
+
+    for (name, content) in [("binary", &b"c\0"[..]), ("new/link", &b"caf\xe9"[..]), ("new/empty", &b""[..])] {
+        assert_eq!(std::fs::read(at(name)).unwrap(), content, "{name}");
+    }
+    assert!(at("new/link").is_symlink() && at("script").metadata().unwrap().mode() & 0o100 != 0);
+}
+
 #[test]
 fn real_write_through_a_closed_mapping_of_an_open_file_is_merged() {
     let node = node_with(PYTHON);
@@ -121,12 +151,14 @@ fn real_write_through_a_closed_mapping_of_an_open_file_is_merged() {
 fn real_merges_are_complete_or_change_nothing() {
     let node = node_with(BASE);
     let parent = only_child(&node.json(&["fork", BASE.name]));
-    sh(&node, &parent, &format!("{REPOSITORY}; while :; do sleep 0.1; date +%N%s >/tmp/tick; done >/dev/null 2>&1 &"));
+    sh(&node, &parent, &format!("{REPOSITORY}; while :; do sleep 0.1; date +%N%s >/dev/tick; done >/dev/null 2>&1 &"));
     let [winner, rival, large] = [(); 3].map(|()| branch(&node, &parent));
     sh(&node, &parent, "sed -i s/^1$/parent/ /src/text");
     let work = "cd /src; sed -i s/^20$/winner/ text; rm -r old; mkdir -m 750 d; head -c 3000000 /dev/urandom >d/f; chown 7:8 d/f; \
                 chmod 4711 d/f; ln d/f d/g; ln -s ../text d/l; mkfifo d/p; rm script; mkdir script; echo x >script/x";
     sh(&node, &winner, work);
+    sh(&node, &winner, "for d in /tmp /var/tmp /run /dev/shm; do echo $d >$d/f; done; echo 192.0.2.9 db >>/etc/hosts");
+    let own_line = sh(&node, &parent, "grep farfork /etc/hosts");
     sh(&node, &rival, "cd /src; sed -i -e s/^20$/rival/ -e s/^10$/ten/ text; echo new >of-rival");
     let state = |machine: &str| {
         sh(&node, machine, "cd /src; find . | sort | xargs stat -c '%N %F %a %u:%g %h'; md5sum d/f; sed -n '1p;10p;$p' text")
@@ -135,6 +167,8 @@ fn real_merges_are_complete_or_change_nothing() {
     assert_eq!(node.json(&["merge", &winner, "--into", &parent, "--dry-run"])["is_applied"], false);
     sh(&node, &parent, "test -d /src/old");
     assert_eq!(node.json(&["merge", &winner, "--into", &parent])["is_applied"], true);
+    let elsewhere = sh(&node, &parent, "cat /tmp/f /var/tmp/f /run/f /dev/shm/f; tail -n 2 /etc/hosts");
+    assert_eq!(elsewhere, format!("/tmp\n/var/tmp\n/run\n/dev/shm\n192.0.2.9 db\n{own_line}"));
     let merged = state(&parent);
     assert_eq!(merged, state(&winner).replace("\n1\n", "\nparent\n"));
     let again = node.cli(&["merge", &winner, "--into", &parent]);
@@ -160,7 +194,7 @@ fn real_merges_are_complete_or_change_nothing() {
     assert_eq!(merges.map(|mut merge| merge.wait().unwrap().success()), [true; 4], "concurrent merges take turns");
     assert_eq!(sh(&node, &parent, "ls /all | wc -l"), "4");
     for machine in [&parent, &rival] {
-        sh(&node, machine, "rm /tmp/tick; until test -e /tmp/tick; do sleep 0.1; done");
+        sh(&node, machine, "rm /dev/tick; until test -e /dev/tick; do sleep 0.1; done");
     }
 }
 
@@ -250,6 +284,16 @@ fn real_cow_volumes_are_merged_and_other_volumes_are_named() {
     node.json(&["resume", &parent]);
     node.json(&["move", &child, "--on", "node-0"]);
     assert_eq!(merge(node, &parent, &child, &["--path", "/repo/d"]), ["removed /repo/d", "removed /repo/d/new"]);
+
+    // A branch has a copy of its parent's writable volume.
+    node.json(&["volume", "create", "home", "--size", "16MiB"]);
+    let writer = only_child(&node.json(&["fork", BASE.name, "--on", "node-0", "--volume", "home:/work"]));
+    let copy = branch(node, &writer);
+    for content in ["first", "second"] {
+        sh(node, &copy, &format!("echo {content} >/work/f"));
+        assert_eq!(merge(node, &copy, &writer, &[]).len(), 1);
+        assert_eq!(sh(node, &writer, "cat /work/f"), content);
+    }
 }
 
 #[test]

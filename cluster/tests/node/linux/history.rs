@@ -49,7 +49,7 @@ fn real_history_follows_a_machine_through_rollbacks_nodes_and_restarts() {
     let one = checkpoint(second, &id, "first\nstate");
     sh(first, &id, "echo two | tee /file >/tmp/memory");
     let two = checkpoint(first, &id, "second");
-    assert_eq!(changes(&third.json(&["diff", &one, &two])), ["changed /file"]);
+    assert_eq!(changes(&third.json(&["diff", &one, &two])), ["changed /file", "changed /tmp/memory"]);
     assert_eq!(first.json(&["template", "ls"])["templates"].as_array().unwrap().len(), 1);
 
     let state = "cat /file /tmp/memory; hostname";

@@ -23,7 +23,7 @@ pub struct DiffRequest {
     /// Glob patterns to leave out, such as `*.o`, `__pycache__` or `/var/log`. At most 64.
     #[serde(default)]
     pub exclude: Vec<String>,
-    /// Whether to include a unified diff of each text file.
+    /// Whether to include a patch of each file, in Git's format.
     #[serde(default)]
     pub patch: bool,
 }
@@ -36,10 +36,14 @@ pub struct DiffAnswer {
     /// Effects that only the new side has had.
     pub effects: Vec<Effect>,
     /// Paths and patterns that were not compared, with the reason for each: `volume`, `mount` (another file system), `excluded`,
-    /// or `missing` (a given path that no side has). Scratch directories
-    /// and identity files are never compared, and not listed.
+    /// or `missing` (a given path that no side has). The kernel's directories and identity files are never compared, and not
+    /// listed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub left_out: BTreeMap<String, String>,
+    /// Paths whose changes the result lacks, or may lack, although they were not excluded. Each has a description of the cause.
+    /// The result is complete only if there are none.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub incomplete: BTreeMap<String, String>,
 }
 
 /// Path that was added, changed or removed.
@@ -53,7 +57,8 @@ pub struct FileChange {
     pub old: Option<FileSummary>,
     /// The file after the change, if it exists.
     pub new: Option<FileSummary>,
-    /// Unified diff, if it was requested and the file is UTF-8 text of at most 4 MiB whose content differs.
+    /// Patch in Git's format, if it was requested. It is a binary patch unless the file is UTF-8 text of at most 4 MiB.
+    /// Directories and special files have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub patch: Option<String>,
 }
@@ -123,10 +128,14 @@ pub struct MergeAnswer {
     /// Effects that only the source has had. They have happened, whether or not its files are merged.
     pub effects: Vec<Effect>,
     /// Paths and patterns that were not compared, with the reason for each: `volume`, `mount` (another file system), `excluded`,
-    /// or `missing` (a given path that no side has). Scratch directories
-    /// and identity files are never compared, and not listed.
+    /// or `missing` (a given path that no side has). The kernel's directories and identity files are never compared, and not
+    /// listed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub left_out: BTreeMap<String, String>,
+    /// Paths whose changes the result lacks, or may lack, although they were not excluded. Each has a description of the cause.
+    /// The result is complete only if there are none.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub incomplete: BTreeMap<String, String>,
     /// Why the result may be wrong, or that of a later merge: the right common ancestor was not available, or cannot be kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,

@@ -2,6 +2,7 @@
 
 mod bases;
 pub mod inspector;
+mod patch;
 mod report;
 pub mod survey;
 mod workspace;
@@ -30,7 +31,7 @@ use crate::guest::Agent;
 use crate::history::{COMPARE_TIMEOUT, Histories, HistoryRequest, history_in};
 use bases::Pair;
 use inspector::{Files, Inspector, Place, Side};
-use report::Report;
+use report::{Report, Reported};
 use workspace::{Reader, Workspace};
 
 /// Limits on the paths and on the patterns of a request: their number, and the size of each in bytes.
@@ -232,6 +233,12 @@ impl Merges {
             }
         };
         let left_out = workspace.left_out(&merge.scope, &base, &source, Some(&target)).await?;
+        let incomplete = workspace.incomplete(&merge.scope, &base, &source).await?;
+        if workspace.has_old_agent() {
+            let missed = "extended attributes, and writes through hard links that are gone";
+            warnings.push(format!("the template's agent is too old to merge {missed}; rebuild the template"));
+        }
+
         let work = CompareRequest::Merge { scope: merge.scope.clone(), winner: merge.winner, is_dry_run: merge.is_dry_run };
         let mut report = Report::default();
         if let Err(error) = workspace.run_into(&mut report, &base, &mut sides, work).await {
@@ -249,10 +256,11 @@ impl Merges {
         let answer = MergeAnswer {
             into: merge.place.0,
             is_applied: is_writing && conflicts.is_empty(),
-            changes,
+            changes: changes.iter().map(Reported::describe).collect(),
             conflicts,
             effects: history::difference(effects_of(&merge.source), effects_of(&merge.target)),
             left_out,
+            incomplete,
             warning: (!warnings.is_empty()).then(|| warnings.join(". Also, ")),
         };
         Ok((answer, Finished { base, sides, state }))
@@ -411,7 +419,14 @@ async fn compare_sides(
 
     let old = workspace.open(old).await?;
     let left_out = workspace.left_out(&scope, &old, &new, None).await?;
+    let mut incomplete = workspace.incomplete(&scope, &old, &new).await?;
+
     let mut sides = [workspace.serve(&new, false, false).await?];
     let report = workspace.run(&old, &mut sides, CompareRequest::Diff { scope, with_patches }).await?;
-    Ok(DiffAnswer { changes: report.changes, effects: Vec::new(), left_out })
+    let changes = if with_patches {
+        patch::describe_with_patches(workspace, [&old, &new], &report, &mut incomplete).await?
+    } else {
+        report.changes.iter().map(Reported::describe).collect()
+    };
+    Ok(DiffAnswer { changes, effects: Vec::new(), left_out, incomplete })
 }

@@ -1,7 +1,6 @@
 //! Collects the result of a diff or merge from a guest, which is not trusted.
 
 use std::collections::BTreeSet;
-use std::fmt::Write;
 use std::path::Path;
 
 use agent::client::GuestError;
@@ -17,11 +16,21 @@ const BYTES_MAX: usize = 32 << 20;
 /// The paths that a guest has reported.
 #[derive(Default)]
 pub(crate) struct Report {
-    pub(crate) changes: Vec<FileChange>,
+    pub(crate) changes: Vec<Reported>,
     pub(crate) conflicts: Vec<MergeConflict>,
     /// The hunks of the next change.
     hunks: Vec<u8>,
+    /// Whether the extended attributes of the next change differ.
+    has_other_attributes: bool,
     bytes: usize,
+}
+
+/// A path that differs.
+pub(crate) struct Reported {
+    pub(crate) change: Change,
+    /// The hunks of a unified diff. Empty unless patches were requested, and the file is text whose content differs.
+    pub(crate) hunks: Vec<u8>,
+    pub(crate) has_other_attributes: bool,
 }
 
 impl Report {
@@ -33,8 +42,11 @@ impl Report {
             }
             FromAgent::Change(change) => {
                 self.bytes += change.path.len();
-                self.changes.push(file_change(&change, std::mem::take(&mut self.hunks)));
+                let hunks = std::mem::take(&mut self.hunks);
+                let has_other_attributes = std::mem::take(&mut self.has_other_attributes);
+                self.changes.push(Reported { change, hunks, has_other_attributes });
             }
+            FromAgent::Warning(_) if !self.has_other_attributes => self.has_other_attributes = true,
             FromAgent::Conflict { path, why } => {
                 let reason = match why {
                     Conflict::Content => "content",
@@ -58,34 +70,34 @@ impl Report {
         Ok(())
     }
 
+    /// Returns the number of bytes that may still be added to the result.
+    pub(crate) fn room_bytes(&self) -> usize {
+        BYTES_MAX.saturating_sub(self.bytes)
+    }
+
     /// Returns the mount points of the changed file systems: those of `volumes`, and `/` for all other paths.
     pub(crate) fn changed_mounts<'a>(&self, volumes: &[&'a str]) -> Vec<&'a str> {
         let mut mounts = BTreeSet::new();
-        for change in &self.changes {
-            let containing = volumes.iter().copied().filter(|volume| Path::new(&change.path).starts_with(volume));
+        for reported in &self.changes {
+            let path = shown(&reported.change.path);
+            let containing = volumes.iter().copied().filter(|volume| Path::new(&path).starts_with(volume));
             mounts.insert(containing.max_by_key(|volume| volume.len()).unwrap_or("/"));
         }
         mounts.into_iter().collect()
     }
 }
 
-fn file_change(Change { path, old, new }: &Change, hunks: Vec<u8>) -> FileChange {
-    let change = match (old, new) {
-        (None, _) => "added",
-        (_, None) => "removed",
-        _ => "changed",
-    };
-    let [old, new] = [old, new].map(|file| file.map(summary));
-    let name = |prefix: &str, file: &Option<FileSummary>| {
-        if file.as_ref().is_some_and(|file| file.kind == "file") {
-            quoted(&[prefix.as_bytes(), path].concat())
-        } else {
-            "/dev/null".to_owned()
-        }
-    };
-    let hunks = String::from_utf8(hunks).ok().filter(|hunks| !hunks.is_empty());
-    let patch = hunks.map(|hunks| format!("--- {}\n+++ {}\n{hunks}", name("a", &old), name("b", &new)));
-    FileChange { path: shown(path), change: change.to_owned(), old, new, patch }
+impl Reported {
+    /// Returns the change without a patch.
+    pub(crate) fn describe(&self) -> FileChange {
+        let Change { path, old, new } = &self.change;
+        let change = match (old, new) {
+            (None, _) => "added",
+            (_, None) => "removed",
+            _ => "changed",
+        };
+        FileChange { path: shown(path), change: change.to_owned(), old: old.map(summary), new: new.map(summary), patch: None }
+    }
 }
 
 fn summary(Summary { mode, uid, gid, size }: Summary) -> FileSummary {
@@ -103,29 +115,9 @@ fn shown(path: &[u8]) -> String {
     if text.is_empty() { "/".to_owned() } else { text }
 }
 
-/// Quotes a path for the header of a patch, as `git apply` and `patch` read it.
-fn quoted(path: &[u8]) -> String {
-    let is_plain = |byte: &u8| byte.is_ascii_graphic() && !b"\"\\".contains(byte);
-    let escaped = path.iter().fold(String::new(), |mut text, byte| {
-        if is_plain(byte) || *byte == b' ' { write!(text, "{}", char::from(*byte)) } else { write!(text, "\\{byte:03o}") }
-            .unwrap_or_default();
-        text
-    });
-    if path.iter().all(is_plain) { escaped } else { format!("\"{escaped}\"") }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_name_cannot_forge_the_header_of_a_patch() {
-        let (mut report, new) = (Report::default(), Some(Summary { mode: 0o100_644, uid: 0, gid: 0, size: 2 }));
-        report.add(FromAgent::Data(b"@@ -0,0 +1 @@\n+a\n".to_vec())).unwrap();
-        report.add(FromAgent::Change(Change { path: b"/a b\n+++ \xff".to_vec(), old: None, new })).unwrap();
-        assert_eq!(report.changes[0].path, "/a b\n+++ \\xff");
-        assert_eq!(report.changes[0].patch.as_deref(), Some("--- /dev/null\n+++ \"b/a b\\012+++ \\377\"\n@@ -0,0 +1 @@\n+a\n"));
-    }
 
     #[test]
     fn changes_belong_to_their_innermost_volume() {

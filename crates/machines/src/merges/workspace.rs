@@ -1,12 +1,12 @@
 //! The machines of one diff or merge. A temporary machine does the work, and this node passes bytes between its agent and those
 //! of the other sides.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
 use agent::client::GuestError;
-use agent::compare::{self, CompareRequest, Scope};
+use agent::compare::{self, CompareRequest, HOSTS, SCRATCH_DIRECTORIES, Scope};
 use agent::protocol::{FromAgent, ToAgent};
 use api::wire::{VolumeMode, VolumeMount};
 use membership::OperationError;
@@ -20,25 +20,39 @@ use super::survey::{Lookup, Survey};
 use crate::error::HistoryError;
 use crate::guest::Agent;
 
+/// Maximum number of paths that are named because an older agent does not compare them.
+const UNSEEN_MAX: usize = 1000;
+
 /// A machine whose files are read.
 pub(crate) struct Reader {
     pub(crate) place: Place,
-    survey: Survey,
+    pub(crate) survey: Survey,
 }
 
 /// The state of one diff or merge. [`Self::finish`] must be called.
 pub(crate) struct Workspace {
     inspector: Arc<Inspector>,
     temporary: Vec<Place>,
-    /// The `cow` volumes that the source and the target share.
+    /// The writable volumes that the source and the target share.
     volumes: Vec<Mount>,
     /// Mount points below which the source's changes cannot be found.
     unread: BTreeMap<String, &'static str>,
+    /// Mount points below which programs can store files, on any side but the target.
+    writable: BTreeSet<String>,
+    /// Whether the agent of a side does not compare scratch directories, /etc/hosts and extended attributes.
+    has_old_agent: bool,
 }
 
 impl Workspace {
     pub(crate) fn new(inspector: Arc<Inspector>) -> Self {
-        Self { inspector, temporary: Vec::new(), volumes: Vec::new(), unread: BTreeMap::new() }
+        Self {
+            inspector,
+            temporary: Vec::new(),
+            volumes: Vec::new(),
+            unread: BTreeMap::new(),
+            writable: BTreeSet::new(),
+            has_old_agent: false,
+        }
     }
 
     /// Kills the temporary machines.
@@ -134,6 +148,47 @@ impl Workspace {
         Ok(left_out)
     }
 
+    /// Returns the paths within `scope` whose changes a comparison cannot find, each with the cause.
+    pub(crate) async fn incomplete(
+        &self,
+        scope: &Scope,
+        old: &Reader,
+        new: &Reader,
+    ) -> Result<BTreeMap<String, String>, OperationError> {
+        let mut incomplete = BTreeMap::new();
+        for (path, kind) in &self.unread {
+            if self.writable.contains(path) && is_requested(scope, path) {
+                let cause = if *kind == "volume" {
+                    "a writable volume that the sides have not mounted from the same content"
+                } else {
+                    "another file system is mounted there"
+                };
+                incomplete.insert(path.clone(), cause.to_owned());
+            }
+        }
+        if !self.has_old_agent {
+            return Ok(incomplete);
+        }
+
+        let mut to_old = self.connect(old.place).await?;
+        let mut to_new = self.connect(new.place).await?;
+        let before = old.survey.unseen(&mut to_old).await.map_err(HistoryError::from)?;
+        let after = new.survey.unseen(&mut to_new).await.map_err(HistoryError::from)?;
+        let paths = match (before, after) {
+            (Some(before), Some(after)) => before.differences(&after),
+            _ => SCRATCH_DIRECTORIES.into_iter().chain([HOSTS]).map(str::to_owned).collect(),
+        };
+        for path in paths.into_iter().filter(|path| is_requested(scope, path)).take(UNSEEN_MAX) {
+            incomplete.insert(path, "the template's agent is too old to compare it; rebuild the template".to_owned());
+        }
+        Ok(incomplete)
+    }
+
+    /// Whether the agent of a side may miss extended attributes, and writes through hard links that are gone.
+    pub(crate) fn has_old_agent(&self) -> bool {
+        self.has_old_agent
+    }
+
     /// Connects to a machine's agent, which then serves its files until the connection is dropped.
     pub(crate) async fn serve(
         &self,
@@ -173,6 +228,10 @@ impl Workspace {
                 if self.unread.contains_key(&volume.path) {
                     scope.excluded.push(pattern_of(&volume.path));
                 }
+            }
+            // A newer worker would misread an older side there.
+            if self.has_old_agent {
+                scope.excluded.extend(SCRATCH_DIRECTORIES.into_iter().chain([HOSTS]).map(str::to_owned));
             }
         }
         let agent = self.connect_with_volumes(worker).await?;
@@ -215,12 +274,14 @@ impl Workspace {
         self.survey(place).await
     }
 
-    async fn survey(&self, place: Place) -> Result<Reader, OperationError> {
+    async fn survey(&mut self, place: Place) -> Result<Reader, OperationError> {
         let mut agent = self.connect(place).await?;
-        Ok(Reader { place, survey: Survey::of(&mut agent).await.map_err(HistoryError::from)? })
+        let survey = Survey::of(&mut agent).await.map_err(HistoryError::from)?;
+        self.has_old_agent |= !survey.sees_everything;
+        Ok(Reader { place, survey })
     }
 
-    async fn connect(&self, (id, node): Place) -> Result<Agent, OperationError> {
+    pub(crate) async fn connect(&self, (id, node): Place) -> Result<Agent, OperationError> {
         Ok(Agent::pipelined(self.inspector.locator.agent(node, id).await?).await.map_err(HistoryError::from)?)
     }
 
@@ -238,6 +299,7 @@ impl Workspace {
     }
 
     fn note_mounts(&mut self, survey: &Survey) {
+        self.writable.extend(survey.writable.iter().cloned());
         for (path, kind) in &survey.mounts {
             if !self.is_shared(path) {
                 self.unread.insert(path.clone(), *kind);
@@ -273,6 +335,12 @@ impl Workspace {
 /// Whether a path is within the paths of a scope.
 fn has_path(scope: &Scope, path: &str) -> bool {
     scope.paths.is_empty() || scope.paths.iter().any(|root| Path::new(path).starts_with(root))
+}
+
+/// Whether a path is within the paths of a scope, and no pattern names it or one of its directories literally.
+fn is_requested(scope: &Scope, path: &str) -> bool {
+    let is_excluded = |ancestor: &Path| scope.excluded.iter().any(|pattern| !pattern.is_empty() && ancestor.ends_with(pattern));
+    has_path(scope, path) && !Path::new(path).ancestors().any(is_excluded)
 }
 
 /// Returns the glob pattern that matches only this path.
