@@ -3,7 +3,7 @@
 use std::fs::{File, Permissions};
 use std::io::{self, Write};
 use std::os::fd::{AsFd, AsRawFd};
-use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD};
@@ -13,6 +13,8 @@ use super::error::CliError;
 
 /// Maximum number of symbolic links to follow, as in Linux.
 const LINKS_MAX: usize = 40;
+/// Mode of archives and results. They hold a guest's memory, files or output, whatever their modes are in the guest.
+const PRIVATE_MODE: u32 = 0o600;
 
 /// The target of an output path, after following symbolic links.
 pub enum Destination {
@@ -48,6 +50,14 @@ impl Destination {
     }
 }
 
+/// Creates a file that only its owner can read. An existing file is emptied, and keeps its mode.
+///
+/// # Errors
+/// If the file cannot be opened.
+pub fn create_private(path: &Path) -> io::Result<File> {
+    File::options().write(true).create(true).truncate(true).mode(PRIVATE_MODE).open(path)
+}
+
 /// Opens `/proc/self/fd/N`. Standard output and error are duplicated: they may be sockets, or belong to another user.
 fn open_descriptor(path: &Path) -> io::Result<File> {
     match path.file_name().and_then(|number| number.to_str()) {
@@ -57,7 +67,7 @@ fn open_descriptor(path: &Path) -> io::Result<File> {
     }
 }
 
-/// Writer of an archive, to a stream or to a new file. A new file is written sparsely, and gets its name in `finish`.
+/// Writer of an archive, to a stream or to a new file. A new file is private, is written sparsely, and gets its name in `finish`.
 pub struct ArchiveWriter {
     /// The path as the user gave it.
     given: PathBuf,
@@ -126,8 +136,10 @@ impl Pending {
         if let Some(file) = unnamed_file(directory).filter(|file| descriptor_path(file).exists()) {
             return Ok((file, Self { target, temporary: None }));
         }
-        let named =
-            tempfile::Builder::new().prefix(".farfork-").permissions(Permissions::from_mode(0o666)).tempfile_in(directory)?;
+        let named = tempfile::Builder::new()
+            .prefix(".farfork-")
+            .permissions(Permissions::from_mode(PRIVATE_MODE))
+            .tempfile_in(directory)?;
         let (file, temporary) = named.into_parts();
         Ok((file, Self { target, temporary: Some(temporary) }))
     }
@@ -146,7 +158,9 @@ impl Pending {
 #[cfg(target_os = "linux")]
 fn unnamed_file(directory: &Path) -> Option<File> {
     use rustix::fs::{Mode, OFlags};
-    rustix::fs::open(directory, OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC, Mode::from(0o666)).ok().map(File::from)
+    rustix::fs::open(directory, OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC, Mode::from(PRIVATE_MODE))
+        .ok()
+        .map(File::from)
 }
 
 #[cfg(not(target_os = "linux"))]
@@ -197,6 +211,18 @@ mod tests {
         let redirected = tempfile::NamedTempFile::new().unwrap();
         write(Path::new(&format!("/dev/fd/{}", redirected.as_raw_fd()))).unwrap();
         assert_eq!(std::fs::read(redirected.path()).unwrap(), bytes);
+    }
+
+    #[test]
+    fn only_their_owner_can_read_archives_and_results() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("export");
+        write(&path).unwrap();
+        let results = create_private(&directory.path().join("results")).unwrap();
+
+        for metadata in [path.metadata(), results.metadata()] {
+            assert_eq!(metadata.unwrap().permissions().mode() & 0o777, 0o600);
+        }
     }
 
     #[test]
