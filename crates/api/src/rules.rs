@@ -22,6 +22,12 @@ pub const TEMPLATE_LABEL: &str = "farfork.template";
 pub const SERVICE_LABEL: &str = "docker.service";
 /// Label with the number of seconds for which a machine stays paused after its lifetime has expired.
 pub const KEEP_PAUSED_LABEL: &str = "farfork.keep-paused";
+/// The start of the keys of the records that only nodes may change, such as those of networks.
+pub const RESERVED_RECORDS: &str = "farfork.";
+/// The start of the keys of the records of groups' snapshots.
+pub const GROUP_SNAPSHOT_RECORDS: &str = "farfork.group-snapshot/";
+/// The start of the keys of the records of Docker's images.
+pub const DOCKER_IMAGE_RECORDS: &str = "docker/1/image/";
 /// The templates that a node builds at their first use.
 pub const BUILT_IN_TEMPLATES: [&str; 2] = ["base", "python"];
 /// Default RAM of a template that is built from a registry's image or a Dockerfile.

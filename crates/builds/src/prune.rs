@@ -21,8 +21,6 @@ use crate::{BUILD_TIMEOUT, BuildError, Builds, blocking};
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Time after which an unused entry or file is removed.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Prefix of the records of Docker's images. One that an earlier release has pulled has an entry as its template.
-const IMAGE_RECORDS: &str = "docker/1/image/";
 
 impl Builds {
     /// Removes the caller's cache entries that no named template points at, and this node's downloaded layers and cache mounts.
@@ -108,7 +106,10 @@ impl Builds {
     fn is_docker_image(&self, name: &FullName) -> bool {
         let Ok(member) = self.local.member() else { return false };
         let state = member.consensus.stale();
-        state.records.with_prefix(&name.tenant, IMAGE_RECORDS).any(|(_, record)| record.expose().contains(name.name.as_str()))
+        state
+            .records
+            .with_prefix(&name.tenant, api::rules::DOCKER_IMAGE_RECORDS)
+            .any(|(_, record)| record.expose().contains(name.name.as_str()))
     }
 
     fn entry_bytes(&self, name: &FullName) -> Option<u64> {

@@ -158,7 +158,7 @@ pub(crate) async fn list_records(
 
 /// Changes records, if all have the expected values
 ///
-/// The records of a tenant have at most 32 MiB.
+/// The records of a tenant have at most 32 MiB. Those whose keys begin with `farfork.` belong to the nodes, and cannot be changed.
 #[utoipa::path(
     post,
     path = "/v1/records",

@@ -266,6 +266,9 @@ impl Images {
     /// [`OperationError`] if the caller is not an admin, or the image is not found.
     pub async fn delete_saved_image(&self, caller: &Caller, name: &str) -> Result<FullName, OperationError> {
         let name = self.saved_image_to_remove(caller, name)?;
+        // This node's copy may be the only one.
+        crate::parts::check_not_a_part(&self.local.stale_state(), &name)?;
+
         // A cluster keeps the template, and loses only this node's copy.
         if self.local.member().is_err() {
             self.templates.keep_for_machines(&name).await;

@@ -9,6 +9,7 @@ pub mod files;
 pub mod fuzzing;
 pub mod images;
 pub mod import;
+mod parts;
 pub mod paused;
 pub mod references;
 pub mod registries;

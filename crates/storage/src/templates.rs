@@ -31,6 +31,7 @@ use types::{Digest, FullName, Name, NodeId};
 use crate::bucket::BucketTier;
 use crate::files::{StoredFiles, facts_of};
 use crate::import::{Importer, blocking};
+use crate::parts::check_not_a_part;
 use crate::references::search;
 use crate::volumes::Volumes;
 
@@ -245,8 +246,17 @@ impl Templates {
     /// removed or replaced the name, and this node removes only its file.
     ///
     /// # Errors
-    /// [`NodeError::UnknownTemplate`] if no node has it; other errors if there is no quorum or the file cannot be removed.
+    /// [`NodeError::UnknownTemplate`] if no node has it; other errors if it is part of another object, there is no quorum, or
+    /// the file cannot be removed.
     pub async fn remove_template(&self, caller: &Caller, name: &FullName, is_forwarded: bool) -> Result<(), OperationError> {
+        if !is_forwarded && let Ok(member) = self.local.member() {
+            let state = member.read().await?;
+            check_not_a_part(&state, name)?;
+        }
+        self.remove(caller, name, is_forwarded).await
+    }
+
+    async fn remove(&self, caller: &Caller, name: &FullName, is_forwarded: bool) -> Result<(), OperationError> {
         // If a new template has the name, only the file of an earlier one is removed.
         if is_forwarded && self.is_named(name).await? {
             return self.remove_if_outdated(name).await;
@@ -644,9 +654,9 @@ impl Templates {
         .await
     }
 
-    /// Removes a template. Returns whether it existed.
+    /// Removes a template, even one that is part of another object. Returns whether it existed.
     pub async fn remove_if_present(&self, caller: &Caller, name: &FullName) -> Result<bool, OperationError> {
-        match self.remove_template(caller, name, false).await {
+        match self.remove(caller, name, false).await {
             Err(OperationError::Node(NodeError::UnknownTemplate { .. })) => Ok(false),
             removed => removed.map(|()| true),
         }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use api::rules::RESERVED_RECORDS;
 use api::{Caller, wire};
 use control::command::{Command, Refusal};
 use control::state::RecordChange;
@@ -32,7 +33,7 @@ impl RecordStore {
     /// Makes all changes, or none. Returns `false` if a record does not have the expected value.
     ///
     /// # Errors
-    /// Fails if a limit is exceeded, or there is no quorum.
+    /// Fails if a key is reserved, a limit is exceeded, or there is no quorum.
     pub async fn change_records(&self, caller: &Caller, changes: Vec<wire::RecordChange>) -> Result<bool, OperationError> {
         let is_valid = |change: &wire::RecordChange| {
             (1..=KEY_BYTES_MAX).contains(&change.key.len())
@@ -44,6 +45,12 @@ impl RecordStore {
                  {VALUE_BYTES_MAX}"
             )));
         }
+        if changes.iter().any(|change| change.key.starts_with(RESERVED_RECORDS)) {
+            return Err(caller
+                .denied(format!("only nodes change the records whose keys begin with `{RESERVED_RECORDS}`"))
+                .into());
+        }
+
         let member = self.local.member()?;
         let digest = |value: Secret| Digest::of(value.expose().as_bytes());
         let changes =

@@ -133,6 +133,9 @@ fn real_group_keeps_its_connection_in_every_operation() {
     run(node, "network snapshot back saved");
     assert_eq!(refusal(node, "network snapshot back saved"), "NAME_TAKEN");
     let fork = Pair::copy(node, "network fork saved --on node-0");
+    let templates = node.cli(&["template", "ls"]).out;
+    let member = templates.split_whitespace().find(|name| name.starts_with("saved.")).unwrap();
+    assert_eq!(refusal(node, &format!("template rm {member}")), "REFUSED");
     run(node, "network snapshots rm saved");
     assert!(!node.cli(&words("template ls")).out.contains("saved."));
     fork.assert_continues_on(&world, 0);

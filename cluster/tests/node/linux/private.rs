@@ -130,13 +130,13 @@ fn real_member_neither_gains_a_way_out_nor_ends_for_lack_of_one() {
     let forked = E2bClient::new(&world).request("POST", &path, &json!({}));
     assert!(!has_way_out(forked[0]["sandbox"]["sandboxID"].as_str().unwrap(), 1), "an E2B fork");
 
-    // A machine from a backup may find a network of the same name that is not internal.
+    // No client can change a network by writing its record.
     node.json(&["pause", &internal]);
     let listed = node.http("GET", "/v1/records?prefix=farfork.network/", b"");
     let old = serde_json::from_str::<Value>(&listed.body).unwrap()["records"]["farfork.network/back"].take();
     let change = json!({ "key": "farfork.network/back", "old": old, "new": old.as_str().unwrap().replace("true", "false") });
     let changed = node.http("POST", "/v1/records", json!({ "changes": [change] }).to_string().as_bytes());
-    assert!(changed.body.contains("true"), "{changed:?}");
+    assert_eq!(changed.status, 403, "{changed:?}");
     node.json(&["resume", &internal]);
     assert!(!has_way_out(&internal, 1), "a resume");
 

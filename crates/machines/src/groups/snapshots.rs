@@ -10,6 +10,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use api::network_name::{is_suffix, new_suffix};
+use api::rules::GROUP_SNAPSHOT_RECORDS;
 use api::wire::{CopiesAnswer, CopyGroupRequest, ForkRequest, ForkSource, Group, GroupSnapshot, GroupSnapshotsAnswer};
 use api::{Caller, ErrorCode, NetworkName};
 use control::State;
@@ -35,8 +36,6 @@ use crate::batch;
 use crate::fork::{Forks, LOAD_POLL_INTERVAL, LOAD_TIMEOUT, is_not_loaded};
 use crate::networks::{Unit, change_record};
 
-/// The start of the keys of snapshots among a tenant's records.
-const KEY_PREFIX: &str = "farfork.group-snapshot/";
 /// Maximum length of a snapshot's name, with which the names of its templates begin.
 const NAME_BYTES_MAX: usize = 40;
 
@@ -52,7 +51,7 @@ struct Stored {
 }
 
 impl Stored {
-    /// A client may have written any record.
+    /// In earlier releases, clients could write these records too.
     fn decode(value: &str) -> Option<Self> {
         let is_valid = |stored: &Self| {
             NetworkName::parse_of(&stored.network, &types::Tenant::default()).is_ok_and(|name| name.name == stored.network)
@@ -66,7 +65,7 @@ impl Stored {
         serde_json::to_string(self).expect("a snapshot serializes to JSON").into()
     }
 
-    /// Returns the templates of the members, in their order.
+    /// Returns the templates of the members, in their order. `storage::parts` recognizes them by these names.
     fn templates(&self, snapshot: &FullName) -> Result<Vec<FullName>, NodeError> {
         let template = |index| Name::parse(&format!("{}.{}.{index}", snapshot.name, self.suffix));
         (0..self.members.len()).map(|index| Ok(FullName { tenant: snapshot.tenant.clone(), name: template(index)? })).collect()
@@ -88,7 +87,7 @@ impl Stored {
 #[must_use]
 pub fn templates_of_snapshot(tenant: &types::Tenant, key: &str, value: &str) -> Vec<FullName> {
     let templates = || {
-        let name = FullName { tenant: tenant.clone(), name: Name::parse(key.strip_prefix(KEY_PREFIX)?).ok()? };
+        let name = FullName { tenant: tenant.clone(), name: Name::parse(key.strip_prefix(GROUP_SNAPSHOT_RECORDS)?).ok()? };
         Stored::decode(value)?.templates(&name).ok()
     };
     templates().unwrap_or_default()
@@ -193,8 +192,10 @@ impl GroupSnapshots {
         let state = self.local.member()?.read().await?;
         let mut snapshots = Vec::new();
         for tenant in state.records.bytes.keys().filter(|tenant| caller.sees(tenant)) {
-            for (key, value) in state.records.with_prefix(tenant, KEY_PREFIX) {
-                let (Ok(name), Some(stored)) = (Name::parse(&key[KEY_PREFIX.len()..]), Stored::decode(value.expose())) else {
+            for (key, value) in state.records.with_prefix(tenant, GROUP_SNAPSHOT_RECORDS) {
+                let (Ok(name), Some(stored)) =
+                    (Name::parse(&key[GROUP_SNAPSHOT_RECORDS.len()..]), Stored::decode(value.expose()))
+                else {
                     continue;
                 };
                 snapshots.push(stored.view(&FullName { tenant: tenant.clone(), name }));
@@ -349,7 +350,7 @@ fn nodes_for(state: &State, images: &[ImageKey]) -> Vec<NodeId> {
 }
 
 fn key_of(name: &FullName) -> String {
-    format!("{KEY_PREFIX}{}", name.name)
+    format!("{GROUP_SNAPSHOT_RECORDS}{}", name.name)
 }
 
 fn find(state: &State, name: &FullName) -> Result<(Secret, Stored), OperationError> {
