@@ -184,6 +184,8 @@ pub struct Image {
     pub inheritance: Option<Arc<Inheritance>>,
     /// The provisional digest by which the image was offered or opened. It names the image for as long as that is registered.
     pub provisional_digest: Option<Digest>,
+    /// Set once a child has shown that the image has no variables of a machine, so that later forks need not look.
+    pub lacks_variables: Arc<std::sync::atomic::AtomicBool>,
 }
 
 /// The origin of an image.
@@ -213,6 +215,7 @@ impl Image {
             built: Arc::from([]),
             inheritance: None,
             provisional_digest: None,
+            lacks_variables: Arc::default(),
         }
     }
 }

@@ -99,6 +99,8 @@ impl Machines {
         } else {
             running = self.start_children(image, &ids, (spec, options), claim_bytes, &mut failures);
         }
+        // This comes first, because an old agent keeps the variables of the CA in the same file.
+        self.drop_variables(image, spec, &mut running, &mut failures);
         if let Some(rules) = &rules {
             self.install_authority(&running, rules);
         }
