@@ -18,6 +18,7 @@ use membership::placing::name_of;
 use membership::seal::Passphrase;
 use membership::{Membership, OperationError};
 use node::volumes::mounted_versions;
+use storage::volumes::Writes;
 use store::{Store, StoreError, StoredImage};
 use tokio::runtime::Handle;
 use types::{Digest, FullName, NodeId, Tenant};
@@ -346,12 +347,12 @@ impl Creation<'_> {
         Ok(data)
     }
 
-    /// Has the nodes that write to volumes publish what has been flushed. Returns the volumes for which that has failed.
+    /// Has the nodes that write to volumes publish all writes. Returns the volumes for which that has failed.
     fn publish_volumes(&self) -> Result<Vec<(Kind, String, String)>, OperationError> {
         let (state, mut stale) = (self.runtime.block_on(self.member.read())?, Vec::new());
         for ((tenant, name), _) in state.volumes.named.iter().filter(|(_, volume)| volume.writer.is_some()) {
             let name = FullName { tenant: tenant.clone(), name: name.clone() };
-            let published = self.runtime.block_on(self.services.volumes.local_volumes()?.latest(&name));
+            let published = self.runtime.block_on(self.services.volumes.local_volumes()?.latest(&name, Writes::All));
             if let Some(error) = published.err().filter(|error| error.api_code() != api::ErrorCode::UnknownVolume) {
                 stale.push((Kind::Volume, name.to_string(), format!("its latest writes are not included: {error}")));
             }

@@ -156,9 +156,9 @@ pub(crate) async fn usage_copies(
 /// Publishes what this node's writer of a volume has flushed.
 pub(crate) async fn publish_volume(
     Shared(app): Shared<App>,
-    JsonBody(PublishRequest(name)): JsonBody<PublishRequest>,
+    JsonBody(PublishRequest(name, writes)): JsonBody<PublishRequest>,
 ) -> Result<Json<()>, ApiError> {
-    Ok(Json(app.services().volumes.publish_volume(&name).await?))
+    Ok(Json(app.services().volumes.publish_volume(&name, writes).await?))
 }
 
 /// Tells a node that is about to trim its copy of an image whether this one has another.

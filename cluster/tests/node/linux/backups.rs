@@ -175,7 +175,7 @@ fn real_volumes_and_snapshots_that_mount_them_leave_their_cluster() {
     let reader = only_child(&node.json(&["fork", BASE.name, "--volume", "data:/a:ro", "--volume", "data:/b:cow"]));
     sh(node, &reader, "echo own >/b/note; sync");
     node.json(&["snapshot", &reader, "mounted"]);
-    sh(node, &writer, "echo second >/data/note; sync");
+    sh(node, &writer, "echo second >/data/note");
     node.export("mounted", &files.path().join("template"));
     assert_eq!(node.cli(&["volume", "export", "data", &path("volume")]).code, Some(0));
     let state = |node: &Node, template: &str| {

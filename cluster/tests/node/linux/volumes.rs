@@ -483,7 +483,7 @@ fn real_writer_keeps_its_volume_through_moves_and_restarts() {
         node.json(&["move", &writer, "--on", &format!("node-{host}")]);
         assert_eq!(listed(node)["writer"], json!({ "machine": writer, "node": cluster.row(0, host)["id"] }));
         let reader = mount(node, "home:/h:ro", 0);
-        assert_eq!(sh(node, &reader, "cat /h/flushed"), round.to_string());
+        assert_eq!(sh(node, &reader, "cat /h/flushed; tail -n 1 /h/cached"), format!("{round}\n{round}"));
         node.json(&["kill", &reader]);
     }
 

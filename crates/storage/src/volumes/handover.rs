@@ -29,7 +29,7 @@ impl LocalVolumes {
     /// Copies the volumes that a machine of another node writes to. Fetches only what the store lacks.
     pub async fn copy_written(&self, terms: &Terms) -> Result<(), OperationError> {
         for (name, _) in written(terms)? {
-            let content = self.open_for_reading(&name).await?;
+            let content = self.open_for_reading(&name, super::Writes::Flushed).await?;
             let key = ImageKey { tenant: name.tenant, digest: content.stored().digest() };
             let _hold = self.catalog.hold(Scope::Copy(names::volume_version(&key))).await;
             self.open_content(&key, true).await?;

@@ -20,6 +20,7 @@ use types::{Digest, FullName, MachineId, Tenant};
 use uuid::Uuid;
 
 use super::lineage::Lineage;
+use super::publish::Writes;
 
 /// Number of attempts to open a volume that changes meanwhile.
 const OPEN_ATTEMPTS: u32 = 20;
@@ -68,7 +69,7 @@ impl LocalVolumes {
         volumes
     }
 
-    /// Opens the volumes that `settings` asks for, with everything that their writers have flushed. Those that are to be written
+    /// Opens the volumes that `settings` asks for, with everything that their writers have written. Those that are to be written
     /// stay locked until both the settings and the machine are gone.
     pub async fn open(&self, settings: &mut MachineSettings) -> Result<(), OperationError> {
         let machine = node::machine_id::new(self.member.node());
@@ -83,15 +84,17 @@ impl LocalVolumes {
         let mut volumes = Vec::new();
         for mount in mounts {
             let name = FullName::parse(&mount.name).map_err(NodeError::from)?;
-            volumes.push(self.open_latest(&name, mount, machine).await?);
+            // A second writer is refused anyway, and should not wait for the first one's guest.
+            let writes = if mount.is_persistent() { Writes::Flushed } else { Writes::All };
+            volumes.push(self.open_latest(&name, mount, machine, writes).await?);
         }
         Ok(volumes)
     }
 
     /// Opens a volume as a machine that only reads it does. The cluster keeps the version for as long as the result lives.
-    pub async fn open_for_reading(&self, name: &FullName) -> Result<Arc<Content>, OperationError> {
+    pub async fn open_for_reading(&self, name: &FullName, writes: Writes) -> Result<Arc<Content>, OperationError> {
         let mount = VolumeMount { name: name.to_string(), path: "/".to_owned(), mode: VolumeMode::Ro };
-        let digest = self.open_latest(name, &mount, MachineId::from_uuid(Uuid::nil())).await?.mount.digest;
+        let digest = self.open_latest(name, &mount, MachineId::from_uuid(Uuid::nil()), writes).await?.mount.digest;
         Ok(self.open_content(&ImageKey { tenant: name.tenant.clone(), digest }, false).await?)
     }
 
@@ -100,8 +103,10 @@ impl LocalVolumes {
         name: &FullName,
         mount: &VolumeMount,
         machine: MachineId,
+        writes: Writes,
     ) -> Result<Volume, OperationError> {
-        self.latest(name).await?;
+        self.latest(name, writes).await?;
+
         let mut opened = self.open_one(name, mount, machine).await;
         for _ in 1..OPEN_ATTEMPTS {
             if matches!(opened, Err(OperationError::Cluster(ClusterError::Refused(Refusal::VolumeChanged)))) {

@@ -36,7 +36,7 @@ use crate::bucket::BucketTier;
 use crate::files::StoredFiles;
 use crate::import::{Importer, VolumeRecord};
 pub use local::LocalVolumes;
-pub use publish::PublishRequest;
+pub use publish::{PublishRequest, Writes};
 pub use rejoin::recover_writes;
 pub use rollback::Revert;
 
@@ -93,12 +93,12 @@ impl Volumes {
         Ok(hold.record(self.local_volumes()?.propose(&name.tenant, step)).await?)
     }
 
-    /// Opens the archive of a volume, with everything that its writer has flushed.
+    /// Opens the archive of a volume, with everything that its writer has written.
     ///
     /// # Errors
     /// Fails if the volume is not found, or no node can supply it.
     pub async fn export_archive(&self, caller: &Caller, given: &str) -> Result<Archive, OperationError> {
-        let content = self.local_volumes()?.open_for_reading(&volume_name(caller, given)?).await?;
+        let content = self.local_volumes()?.open_for_reading(&volume_name(caller, given)?, Writes::All).await?;
         let stored = Arc::clone(content.stored());
         let export = crate::import::blocking(move || Export::new(stored)).await?;
         Ok(Archive { size_bytes: export.size_bytes(), reader: Box::new(VolumeExport { export, _content: content }) })
@@ -182,7 +182,7 @@ impl Volumes {
     pub async fn remove_volume(&self, caller: &Caller, given: &str) -> Result<Volume, OperationError> {
         let (name, volumes) = (volume_name(caller, given)?, self.local_volumes()?);
         // This ends the lock of a writer that has just been killed.
-        let (volume, _) = volumes.latest(&name).await?;
+        let (volume, _) = volumes.latest(&name, Writes::Flushed).await?;
         let shown = view(&self.local.member()?.consensus.stale(), &name, &volume);
         if volume.writer.is_none() {
             self.bucket.remove_volume_from_bucket(&name).await?;
@@ -191,12 +191,12 @@ impl Volumes {
         Ok(shown)
     }
 
-    /// Publishes what this node's writer of a volume has flushed, at another node's request.
+    /// Publishes the writes of this node's writer of a volume, at another node's request.
     ///
     /// # Errors
     /// Fails if the store cannot be written, or without a quorum.
-    pub async fn publish_volume(&self, name: &str) -> Result<(), OperationError> {
-        self.local_volumes()?.publish(&FullName::parse(name).map_err(NodeError::from)?).await
+    pub async fn publish_volume(&self, name: &str, writes: Writes) -> Result<(), OperationError> {
+        self.local_volumes()?.flush_and_publish(&FullName::parse(name).map_err(NodeError::from)?, writes).await
     }
 
     /// Checks that a machine can be frozen for a branch, a snapshot or a checkpoint.

@@ -32,13 +32,23 @@ const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Time for which a node that shuts down publishes its volumes and waits for their copies.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const COPY_POLL_INTERVAL: Duration = Duration::from_millis(50);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for another node to publish a volume, which includes the 30 s that its guest gets for a flush.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for which a listing waits for the lock of a dead writer to end.
 const STALE_LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Asks the node of a volume's writer to publish the volume with this name.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct PublishRequest(pub String);
+pub struct PublishRequest(pub String, pub Writes);
+
+/// The writes of a running machine that a volume must have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Writes {
+    /// Those that the guest has flushed. This needs no guest that responds.
+    Flushed,
+    /// Also those in the guest's cache.
+    All,
+}
 
 impl Message for PublishRequest {
     const PATH: &'static str = "/v1/between/volumes";
@@ -46,15 +56,15 @@ impl Message for PublishRequest {
 }
 
 impl LocalVolumes {
-    /// Returns a volume and its current version, after its writer's node has published what it has.
-    pub async fn latest(&self, name: &FullName) -> Result<(Volume, Version), OperationError> {
+    /// Returns a volume and its current version, after its writer's node has published these writes.
+    pub async fn latest(&self, name: &FullName, writes: Writes) -> Result<(Volume, Version), OperationError> {
         let state = self.member.read().await?;
         let found = find(&state, name)?;
         match active_writer(&state, &found.0) {
             None => return Ok(found),
-            Some(writer) if writer.node == self.member.node() => self.publish(name).await?,
+            Some(writer) if writer.node == self.member.node() => self.flush_and_publish(name, writes).await?,
             Some(Writer { node, .. }) => {
-                let call = Call::of(&PublishRequest(name.to_string()));
+                let call = Call::of(&PublishRequest(name.to_string(), writes));
                 self.member.call(node, &call, REQUEST_TIMEOUT).await.map_err(|error| {
                     let node = name_of(&self.member.consensus.stale(), node);
                     ClusterError::VolumeUnavailable { name: name.clone(), node, detail: error.to_string() }
@@ -69,7 +79,7 @@ impl LocalVolumes {
     pub(crate) async fn end_stale_lock(&self, caller: &Caller, name: FullName, writer: Writer) {
         let ending = async {
             if self.has_ended(caller, writer).await
-                && let Err(error) = self.latest(&name).await
+                && let Err(error) = self.latest(&name, Writes::Flushed).await
             {
                 tracing::debug!(volume = %name, %error, "cannot end the lock of a dead writer");
             }
@@ -87,6 +97,20 @@ impl LocalVolumes {
             Ok(response) => response.machine.ended.is_some(),
             Err(error) => error.status() == Some(StatusCode::NOT_FOUND),
         }
+    }
+
+    /// Like [`Self::publish`], after the guest has flushed these writes.
+    pub(crate) async fn flush_and_publish(&self, name: &FullName, writes: Writes) -> Result<(), OperationError> {
+        if writes == Writes::All {
+            let writer = self.member.read().await?.volumes.get(name).and_then(|volume| volume.writer);
+            if let Some(Writer { machine, .. }) = writer {
+                // A guest may take long, so this uses none of the engine's queues.
+                let host = Arc::clone(&self.host);
+                let flushed = node::spawn::blocking(move || host.service().machines().sync_volumes(machine)).await?;
+                flushed.map_err(node::NodeError::from)?;
+            }
+        }
+        self.publish(name).await
     }
 
     /// Publishes what the volume's writer has flushed, if it is on this node, and ends its lock if it has ended.

@@ -83,7 +83,7 @@ impl LocalVolumes {
         let own = self.writers.lock().get(&file).and_then(Weak::upgrade);
         let lock = match own {
             Some(writer) => Some(writer as Arc<dyn VolumeStore>),
-            None => self.open_latest(&name, mount, machine).await?.store,
+            None => self.open_latest(&name, mount, machine, super::Writes::Flushed).await?.store,
         };
 
         // This follows the lock, so that no other machine can write after the check.
