@@ -275,6 +275,12 @@ impl Build<'_> {
             return self.reboot(&step, &template, boot, None).await;
         }
 
+        if let Some(file) = &facts.memory_file {
+            let message = format!("snapshot {} has {file:?} only in its memory, which another size would lose", template.name);
+            let remedy = "keep the size, or move the files of /tmp and /dev/shm to the disk and take a new snapshot".to_owned();
+            return Err(BuildError::Invalid { message, remedy });
+        }
+
         let Start { mut warm, network } = facts.start.clone().unwrap_or_else(|| {
             self.warn(format!("{} has no record of its programs, so nothing runs in it; build it again", template.name));
             Start::default()

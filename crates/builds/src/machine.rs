@@ -27,6 +27,8 @@ use crate::{Build, BuildError, Builds, uncancelled};
 
 /// The script with which the presets `sandbox` and `code-interpreter` warm up.
 pub(crate) const WARM_SCRIPT: &str = "/usr/lib/farfork/warm";
+/// The directories for users' files that may be in a guest's memory.
+const MEMORY_DIRECTORIES: [&str; 2] = ["/tmp", "/dev/shm"];
 /// Maximum size of a file that is read from a guest, in bytes.
 const RECORD_BYTES_MAX: u64 = 4 << 20;
 /// Maximum total size of the files behind the facts that are kept in memory, in bytes.
@@ -44,6 +46,8 @@ pub(crate) struct Facts {
     pub(crate) start: Option<Start>,
     pub(crate) has_warm_script: bool,
     pub(crate) agent_revision: u16,
+    /// A file that a snapshot has only in its memory, if there is one.
+    pub(crate) memory_file: Option<String>,
 }
 
 /// The content of [`IMAGE_FILE`].
@@ -145,6 +149,7 @@ impl Build<'_> {
             image: record.filter(|record| record.format == rootfs::helper::IMAGE_FORMAT),
             start: start::decode(&start),
             has_warm_script: !machine.read_file(WARM_SCRIPT).await?.is_empty(),
+            memory_file: if machine.is_from_snapshot() { machine.find_memory_file().await? } else { None },
         });
         machine.end().await;
         let mut known = known.lock();
@@ -230,6 +235,35 @@ impl Machine {
             Ok(false) | Err(BuildError::Agent(_)) => Ok(Vec::new()),
             Err(error) => Err(error),
         }
+    }
+
+    /// A build seals its template, whereas a snapshot is of a running machine.
+    fn is_from_snapshot(&self) -> bool {
+        let readiness = self.builds().local.machine(self.id).ok().and_then(|machine| machine.readiness);
+        readiness.is_some_and(|readiness| !readiness.was_gated)
+    }
+
+    /// Returns the path of a file that is not on the disk, if there is one.
+    async fn find_memory_file(&self) -> Result<Option<String>, BuildError> {
+        let mut agent = self.connect().await?;
+        if !agent.capabilities().await?.sandbox {
+            return Ok(None);
+        }
+
+        // With room on the disk, /tmp is no mount of its own.
+        let mounts = String::from_utf8_lossy(&self.read_file("/proc/mounts").await?).into_owned();
+        for directory in MEMORY_DIRECTORIES {
+            if !["tmpfs", "overlay"].iter().any(|kind| mounts.contains(&format!(" {directory} {kind} "))) {
+                continue;
+            }
+            match agent.round_trip(&file_request("0", directory, FileOperation::List { depth: 1 })).await {
+                Ok(FromAgent::File(entry)) => return Ok(Some(format!("{:.200}", entry.path))),
+                // The directory is empty, or does not exist.
+                Ok(_) | Err(GuestError::Failed(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(None)
     }
 
     /// Kills the machine, and waits until it is gone.
