@@ -49,6 +49,13 @@ pub const TASK_VARIABLES: [&str; 3] = ["FARFORK_JOB", "FARFORK_TASK", "FARFORK_A
 /// Name of the global variable in which evaluated code gets its input.
 pub const INPUT_GLOBAL: &str = "INPUT";
 
+/// Returns the key of the default tenant's record which says that the user with this credential was removed. That tenant's users
+/// can read the key, so it does not have the credential itself.
+#[must_use]
+pub fn removed_user_key(credential: Digest) -> String {
+    format!("{RESERVED_RECORDS}removed-user/{}", Digest::of(credential.as_bytes()))
+}
+
 /// A machine without a memory limit is expected to dirty 1/`DIRTY_SHARE` of its image's size, and at least `DIRTY_BYTES_MIN`.
 const DIRTY_SHARE: u64 = 4;
 const DIRTY_BYTES_MIN: u64 = 1 << 20;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api::ErrorCode;
+use api::rules::removed_user_key;
 use bucket::Subject;
 use control::State;
 use control::catalog::{Catalog, names};
@@ -23,6 +24,7 @@ use crate::{Repository, machine_record};
 
 pub(crate) const IS_RUNNING: &str = "it is running";
 const NAME_IS_TAKEN: &str = "the cluster has another one of this name";
+const WAS_REMOVED: &str = "it was removed after the backup; to restore it anyway, name it with --only";
 const KEEPS_ITS_ID: &str = "the cluster still has this machine, and a restored one keeps its ID even under another name; \
     to have both versions, restore it into another cluster";
 
@@ -72,6 +74,8 @@ pub(crate) struct Planner<'a> {
     /// Items in the bucket that the cluster has yet to adopt, with their images.
     pub(crate) unadopted: BTreeMap<bucket::Item, Digest>,
     pub(crate) takes_over: bool,
+    /// Whether this cluster has made the backup.
+    pub(crate) is_own_backup: bool,
     /// Whether the request has named the objects.
     pub(crate) is_named: bool,
     /// Whether the request has given an object another name.
@@ -85,6 +89,10 @@ impl<'a> Planner<'a> {
         let full = |name| FullName { tenant: tenant.clone(), name };
         if self.is_left_to_bucket(item, &tenant, &record) {
             return Ok(Plan::Skip("the cluster is adopting the version in its bucket"));
+        }
+
+        if !self.is_named && self.is_revoked(&state, &tenant, &record) {
+            return Ok(Plan::Skip(WAS_REMOVED));
         }
 
         let secrets = state.tenants.secrets.get(&tenant);
@@ -137,6 +145,21 @@ impl<'a> Planner<'a> {
             Record::Checkpoint(id, record) => Plan::Apply(Change::Checkpoint(id, record)),
             Record::Job(id) => self.job(&state, item, id, tenant).await?,
         })
+    }
+
+    /// Returns whether an object grants access that the cluster has taken away since the backup.
+    fn is_revoked(&self, state: &State, tenant: &Tenant, record: &Record) -> bool {
+        match record {
+            Record::User { name, credential, .. } => {
+                let has_removal = state.records.values.contains_key(&(Tenant::default(), removed_user_key(*credential)));
+                !state.users.contains_key(name) && (has_removal || self.is_own_backup)
+            }
+            Record::Secret(name, _) => {
+                self.is_own_backup && state.tenants.secrets.get(tenant).is_none_or(|secrets| !secrets.named.contains_key(name))
+            }
+            Record::SubmitBuilds => self.is_own_backup && !state.tenants.submit_builds.contains(tenant),
+            _ => false,
+        }
     }
 
     /// Returns whether adding an object could replace a later version in the bucket, or add a machine a second time.

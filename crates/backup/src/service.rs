@@ -13,7 +13,7 @@ use node::NodeError;
 use store::Store;
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
-use types::Tenant;
+use types::{Digest, Tenant};
 use uuid::Uuid;
 
 use crate::context::{Cancellation, Services, blocking};
@@ -40,6 +40,8 @@ pub struct Backups {
 struct Opened {
     repository: Arc<Repository>,
     id: Uuid,
+    /// The cluster that has made it.
+    cluster: Digest,
     selection: Selection,
     /// The objects that a restore without the passphrase leaves out.
     encrypted: Vec<BackupProblem>,
@@ -113,7 +115,7 @@ impl Backups {
         let is_renamed = request.new_name.is_some();
         let takes_over = request.take_over;
         let is_dry_run = request.dry_run;
-        let Opened { repository, id, selection, encrypted } =
+        let Opened { repository, id, cluster, selection, encrypted } =
             blocking(move || open(&request, passphrase.as_ref(), tenant.as_ref())).await?;
 
         let this = Arc::clone(self);
@@ -136,6 +138,7 @@ impl Backups {
                 repository: &repository,
                 unadopted,
                 takes_over,
+                is_own_backup: cluster == member.cluster_digest(),
                 is_named,
                 is_renamed,
             };
@@ -200,7 +203,7 @@ fn open(request: &RestoreRequest, passphrase: Option<&Passphrase>, tenant: Optio
     if let Some(name) = &request.new_name {
         selection.rename(name)?;
     }
-    Ok(Opened { repository, id: manifest.summary.id, selection, encrypted })
+    Ok(Opened { repository, id: manifest.summary.id, cluster: manifest.summary.cluster, selection, encrypted })
 }
 
 fn passphrase(member: &Membership, location: &BackupLocation) -> Result<Passphrase, BackupError> {

@@ -4,17 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::Caller;
-use api::rules::{KEY_PREFIX, TOKEN_PREFIX};
+use api::rules::{KEY_PREFIX, TOKEN_PREFIX, removed_user_key};
 use api::wire::UserRow;
 use control::State;
 use control::command::Command;
-use control::state::User;
 pub use control::state::{Level, Rights};
+use control::state::{RecordChange, User};
 use membership::forward::Forwarded;
 use membership::{ClusterError, LocalNode, OperationError};
 use node::NodeError;
 use ring::rand::{SecureRandom, SystemRandom};
-use types::{Digest, Name};
+use types::{Digest, Name, Secret, Tenant};
 
 /// How long a client with an unknown credential may wait in the queue for a quorum read.
 const LOOKUP_QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -71,6 +71,14 @@ impl Users {
         find_user(&self.local.member().ok()?.consensus.stale(), credential)
     }
 
+    /// Returns the credentials of the users who may use a tenant's machines and volumes, in the local replica.
+    #[must_use]
+    pub fn submitters_of(&self, tenant: &Tenant) -> Vec<Digest> {
+        let state = self.local.stale_state();
+        let allowed = state.users.values().filter(|user| user.rights.covers(tenant) && user.rights.level >= Level::Submit);
+        allowed.map(|user| user.credential).collect()
+    }
+
     /// Lists the users of the cluster, without their credentials.
     ///
     /// # Errors
@@ -123,7 +131,19 @@ impl Users {
     /// [`OperationError`] if the user is not found, or there is no quorum.
     pub async fn remove_user(&self, name: &Name, by: Option<Forwarded>) -> Result<(), OperationError> {
         Forwarded::check_voter(by)?;
-        self.local.member()?.propose(None, Command::RemoveUser { name: name.clone() }).await?;
+        let member = self.local.member()?;
+
+        // This record keeps a restore from adding the user again. A removal must also work if there is no room for it.
+        let credential = member.read().await?.users.get(name).map(|user| user.credential);
+        if let Some(credential) = credential {
+            let change = RecordChange { key: removed_user_key(credential), old: None, new: Some(Secret::from(String::new())) };
+            match member.propose(None, Command::Records(Tenant::default(), vec![change])).await {
+                Ok(_) | Err(ClusterError::Refused(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+
+        member.propose(None, Command::RemoveUser { name: name.clone() }).await?;
         Ok(())
     }
 }

@@ -47,7 +47,8 @@ fn real_restore_can_be_rehearsed_and_gives_other_names() {
     assert_eq!(restore(0, &chosen), rehearsed);
 
     node.json(&["user", "rm", "ann"]);
-    let said = node.cli(&["restore", place, "--tenant", "default"]);
+    assert_eq!(names(&restore(0, &["--tenant", "default"])["skipped"]), ["ann"], "a removed user stays removed");
+    let said = node.cli(&["restore", place, "--only", "user:ann"]);
     assert!(said.out.contains("restored: user ann (admin in tenant default)"), "{said:?}");
 
     // The cluster's objects keep their names.
