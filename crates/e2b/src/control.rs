@@ -83,7 +83,8 @@ pub(crate) fn router(gateway: &Arc<Gateway>) -> Router {
 }
 
 async fn identify(State(gateway): State<Arc<Gateway>>, mut request: Request, next: Next) -> Result<Response, Refusal> {
-    let caller = match digest_of_key(header_text(request.headers(), "x-api-key")) {
+    let credential = digest_of_key(header_text(request.headers(), "x-api-key"));
+    let caller = match credential {
         Some(credential) => gateway.services.users.authenticate(credential).await?,
         None => Caller::stranger(),
     };
@@ -92,6 +93,10 @@ async fn identify(State(gateway): State<Arc<Gateway>>, mut request: Request, nex
     }
     if request.extensions().get::<Origin>().is_some_and(|origin| origin.hops == 0) {
         gateway.services.quotas.admit_request(&caller)?;
+    }
+
+    if let Some(origin) = request.extensions_mut().get_mut::<Origin>() {
+        origin.credential = credential;
     }
     request.extensions_mut().insert(caller);
     Ok(next.run(request).await)

@@ -27,7 +27,7 @@ use crate::error::query;
 use crate::filesystem::entry;
 use crate::local::{LocalSandbox, protocol_error, round_trip, write};
 use crate::sandbox::{Sandbox, secrets_equal};
-use crate::{Refusal, header_text};
+use crate::{Gateway, Refusal, header_text};
 
 /// Maximum number of bytes of a multipart form that have been read but not written to a file. The parser may hold them in
 /// memory.
@@ -56,10 +56,16 @@ impl FileQuery {
         }
     }
 
-    pub(crate) fn is_signed_by(&self, sandbox: &Sandbox, method: &Method) -> bool {
+    /// Returns whether a present user of the sandbox has signed the URL.
+    pub(crate) fn is_signed_by(&self, gateway: &Gateway, sandbox: &Sandbox, method: &Method) -> bool {
+        let users = gateway.services.users.submitters_of(&sandbox.record.tenant);
+        users.into_iter().any(|user| self.is_signed_with(&sandbox.access_token(user), method))
+    }
+
+    fn is_signed_with(&self, token: &str, method: &Method) -> bool {
         let does = if method == Method::GET { "read" } else { "write" };
         let end = self.signature_expiration.map(|end| format!(":{end}")).unwrap_or_default();
-        let signed = format!("{}:{does}:{}:{}{end}", self.path, self.username, sandbox.access_token());
+        let signed = format!("{}:{does}:{}:{token}{end}", self.path, self.username);
         let digest = ring::digest::digest(&ring::digest::SHA256, signed.as_bytes());
         // With a colon in the user name, the signed text could also be parsed as naming another file.
         !self.username.contains(':') && secrets_equal(&self.signature, &format!("v1_{}", STANDARD_NO_PAD.encode(digest)))

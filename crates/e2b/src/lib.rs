@@ -119,6 +119,7 @@ impl Gateway {
             hops: 0,
             target: None,
             domain: domain.for_host(host),
+            credential: None,
         };
         Box::pin(dispatch(self, origin, request))
     }
@@ -155,6 +156,9 @@ struct Origin {
     target: Option<traffic::Target>,
     /// The domain to use in sandbox host names for this client.
     domain: String,
+    /// The credential of the API key, once a request to the control API has been authenticated on this node.
+    #[serde(skip)]
+    credential: Option<types::Digest>,
 }
 
 /// Restores a forwarded request to the form in which its client sent it.
@@ -185,7 +189,12 @@ async fn dispatch(gateway: Arc<Gateway>, mut origin: Origin, mut request: Reques
     let target = origin.target;
     request.extensions_mut().insert(origin);
     match target {
-        Some(target) => traffic::handle(&gateway, target, request).await,
+        Some(target) => {
+            let holder = access::TokenHolder::default();
+            request.extensions_mut().insert(holder.clone());
+            let response = traffic::handle(&gateway, target, request).await;
+            holder.guard(gateway, response)
+        }
         None => gateway.control.get_or_init(|| control::router(&gateway)).clone().oneshot(request).await.into_response(),
     }
 }

@@ -10,9 +10,10 @@ use machines::locator::Found;
 use node::settings::Record;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use types::{MachineId, NodeId};
+use types::{Digest, MachineId, NodeId};
 use uuid::Uuid;
 
+use crate::access::token;
 use crate::{Origin, Refusal};
 
 /// Label that holds a machine's [`Settings`]. Its other labels are the sandbox's metadata.
@@ -64,18 +65,14 @@ impl Sandbox {
         id_text(self.record.id)
     }
 
-    /// Returns the token for running programs and accessing files.
-    pub(crate) fn access_token(&self) -> String {
-        self.token("farfork e2b access token")
+    /// Returns a user's token for running programs and accessing files.
+    pub(crate) fn access_token(&self, credential: Digest) -> String {
+        token("farfork e2b access token", &self.record.secret, credential)
     }
 
-    /// Returns the token for ports that are not public.
-    pub(crate) fn traffic_token(&self) -> String {
-        self.token("farfork e2b traffic token")
-    }
-
-    fn token(&self, purpose: &str) -> String {
-        blake3::Hash::from(blake3::derive_key(purpose, self.record.secret.expose().as_bytes())).to_string()
+    /// Returns a user's token for ports that are not public.
+    pub(crate) fn traffic_token(&self, credential: Digest) -> String {
+        token("farfork e2b traffic token", &self.record.secret, credential)
     }
 
     pub(crate) fn state(&self) -> &'static str {
@@ -118,12 +115,12 @@ impl Sandbox {
     pub(crate) fn with_tokens(&self, origin: &Origin) -> Value {
         let mut all = self.described();
         all["domain"] = origin.domain.clone().into();
-        all["envdAccessToken"] = self.access_token().into();
+        all["envdAccessToken"] = origin.credential.map(|credential| self.access_token(credential)).into();
         let headers = self.record.terms.egress.iter().flat_map(|egress| &egress.headers);
         for (host, headers) in headers {
             all["network"]["rules"][host] = json!([{ "transform": { "headers": headers } }]);
         }
-        all["trafficAccessToken"] = self.traffic_token().into();
+        all["trafficAccessToken"] = origin.credential.map(|credential| self.traffic_token(credential)).into();
         all
     }
 }

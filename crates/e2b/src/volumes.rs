@@ -15,13 +15,14 @@ use tenants::users::{Level, Rights};
 use types::{FullName, Name, Secret};
 use uuid::Uuid;
 
-use crate::access::check_level;
+use crate::access::{check_level, token};
 use crate::error::JsonBody;
 use crate::sandbox::secrets_equal;
-use crate::{Gateway, Refusal, header_text, segment_after};
+use crate::{Gateway, Origin, Refusal, header_text, segment_after};
 
 /// The user that the audit log names for requests with a volume's token.
 const TOKEN_USER: &str = "volume-token";
+const TOKEN_PURPOSE: &str = "farfork e2b volume token";
 
 #[derive(Deserialize)]
 pub(crate) struct New {
@@ -43,11 +44,12 @@ pub(crate) fn bare(name: &str) -> &str {
 pub(crate) async fn create(
     State(gateway): State<Arc<Gateway>>,
     Extension(caller): Extension<Caller>,
+    origin: Extension<Origin>,
     JsonBody(New { name }): JsonBody<New>,
 ) -> Result<(StatusCode, Json<Value>), Refusal> {
     let created =
         gateway.services.builds.create_volume(&caller, &name, CreateVolumeQuery::default(), &mut tokio::io::empty()).await?;
-    Ok((StatusCode::CREATED, show(State(gateway), Extension(caller), Path(created.id.to_string())).await?))
+    Ok((StatusCode::CREATED, show(State(gateway), Extension(caller), origin, Path(created.id.to_string())).await?))
 }
 
 pub(crate) async fn list(
@@ -61,12 +63,14 @@ pub(crate) async fn list(
 pub(crate) async fn show(
     State(gateway): State<Arc<Gateway>>,
     Extension(caller): Extension<Caller>,
+    Extension(origin): Extension<Origin>,
     Path(given): Path<String>,
 ) -> Result<Json<Value>, Refusal> {
     // The token allows writes.
     check_level(&caller, Level::Submit)?;
-    let (Authorized { id, name }, token) = find(&gateway, &given, |name| caller.sees(&name.tenant)).await?;
-    Ok(Json(json!({ "volumeID": id, "name": shown(&caller, &name.to_string()), "token": token.expose() })))
+    let (Authorized { id, name }, secret) = find(&gateway, &given, |name| caller.sees(&name.tenant)).await?;
+    let own_token = origin.credential.map(|credential| token(TOKEN_PURPOSE, &secret, credential));
+    Ok(Json(json!({ "volumeID": id, "name": shown(&caller, &name.to_string()), "token": own_token })))
 }
 
 pub(crate) async fn remove(
@@ -85,9 +89,10 @@ pub(crate) async fn authenticate(
     mut request: Request,
     next: Next,
 ) -> Result<Response, Refusal> {
-    let (volume, token) = find(&gateway, segment_after(request.uri(), "volumecontent"), |_| true).await?;
+    let (volume, secret) = find(&gateway, segment_after(request.uri(), "volumecontent"), |_| true).await?;
     let given = header_text(request.headers(), header::AUTHORIZATION).strip_prefix("Bearer ").unwrap_or_default();
-    if !secrets_equal(given, token.expose()) {
+    let users = gateway.services.users.submitters_of(&volume.name.tenant);
+    if !users.into_iter().any(|user| secrets_equal(given, &token(TOKEN_PURPOSE, &secret, user))) {
         return Err(Refusal::new(StatusCode::UNAUTHORIZED, "invalid volume token"));
     }
     if request.method() != Method::GET {

@@ -130,6 +130,19 @@ fn real_member_neither_gains_a_way_out_nor_ends_for_lack_of_one() {
     let forked = E2bClient::new(&world).request("POST", &path, &json!({}));
     assert!(!has_way_out(forked[0]["sandbox"]["sandboxID"].as_str().unwrap(), 1), "an E2B fork");
 
+    // The token of a sandbox ends with its user.
+    let read_variables = || {
+        let id = forked[0]["sandbox"]["sandboxID"].as_str().unwrap();
+        let token = forked[0]["sandbox"]["envdAccessToken"].as_str().unwrap();
+        let headers = format!("Host: {E2B}\r\nE2b-Sandbox-Id: {id}\r\nX-Access-Token: {token}\r\nConnection: close");
+        let mut stream = world.cluster.run_on(0, || TcpStream::connect(E2B).unwrap());
+        write!(stream, "GET /envs HTTP/1.1\r\n{headers}\r\n\r\n").unwrap();
+        std::io::read_to_string(stream).unwrap()
+    };
+    assert!(read_variables().starts_with("HTTP/1.1 200"));
+    node.json(&["user", "rm", "sdk"]);
+    assert!(read_variables().starts_with("HTTP/1.1 401"));
+
     // No client can change a network by writing its record.
     node.json(&["pause", &internal]);
     let listed = node.http("GET", "/v1/records?prefix=farfork.network/", b"");
