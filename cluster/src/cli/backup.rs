@@ -147,7 +147,7 @@ pub(super) struct RestoreArguments {
     /// Allow the paused machines to be resumed. Give it only once the earlier cluster can no longer resume them
     #[arg(long)]
     take_over: bool,
-    /// If the passphrase is lost, restore what is not encrypted: templates, tags, volumes and the results of jobs
+    /// If the passphrase is lost, restore what is not encrypted: templates, tags and volumes
     #[arg(long, conflicts_with = "passphrase_file")]
     no_passphrase: bool,
     #[command(flatten)]
@@ -166,7 +166,7 @@ pub(super) struct Source {
 
 #[derive(Debug, Args)]
 pub(super) struct PassphraseArgument {
-    /// File with the passphrase that encrypts the backup's secrets, users and CA; `-` reads standard input [default: the node's CA passphrase]
+    /// File with the passphrase that encrypts the backup's secrets, users, jobs and CA; `-` reads standard input [default: the node's CA passphrase]
     #[arg(long, env = "FARFORK_BACKUP_PASSPHRASE_FILE", value_name = "PATH")]
     passphrase_file: Option<PathBuf>,
 }

@@ -15,13 +15,13 @@ use control::state::{ImageKey, JobId, Life, Work};
 use identity::clock::now_ms;
 use jobs::backup::FinishedJobs;
 use membership::placing::name_of;
-use membership::seal::Passphrase;
+use membership::seal::{DataKey, Passphrase};
 use membership::{Membership, OperationError};
 use node::volumes::mounted_versions;
 use storage::volumes::Writes;
 use store::{Store, StoreError, StoredImage};
 use tokio::runtime::Handle;
-use types::{Digest, FullName, NodeId, Tenant};
+use types::{Digest, FullName, NodeId, Secret, Tenant};
 use uuid::Uuid;
 
 use crate::context::{Cancellation, Services};
@@ -69,6 +69,15 @@ struct Progress<'a> {
     verifier: Option<Verifier<'a>>,
     copied: HashMap<Source, Data>,
     written_bytes: u64,
+    /// The key of the cluster's CA.
+    authority_key: Secret,
+}
+
+impl Progress<'_> {
+    /// Returns the key of a job's parts. It is the same in all backups of the cluster, so that they share the parts.
+    fn job_key(&self, id: JobId) -> DataKey {
+        DataKey::derive(self.authority_key.expose().as_bytes(), id.0.as_bytes())
+    }
 }
 
 /// The objects of one state that are in the repository, and those that are not.
@@ -127,16 +136,30 @@ impl Creation<'_> {
         }
 
         let verifier = keep.map(|_| Verifier::new(repository));
-        let mut progress = Progress { repository, verifier, copied: HashMap::new(), written_bytes: 0 };
+        let authority_key = Secret::from(authority.key_pem().to_string());
+        let mut progress = Progress { repository, verifier, copied: HashMap::new(), written_bytes: 0, authority_key };
         let copied = self.copy_all(&mut progress);
         repository.remember_damage();
         let Contents { created_unix_ms, objects, missing, mut machines, silent_voters } = copied?;
         self.name_running(&mut machines);
 
-        let (items, records) = objects.into_iter().map(|Object { item, record }| (item, record)).unzip();
+        let split = |Object { item, record }: Object| match record {
+            Record::Job(id) => (item, Record::SealedJob(id, progress.job_key(id))),
+            record => (item, record),
+        };
+        let (items, records) = objects.into_iter().map(split).unzip();
         let cluster = self.member.cluster_digest();
-        let summary = Summary { id: Uuid::now_v7(), created_unix_ms, cluster, items, missing, machines, silent_voters };
-        let authority = (authority.root_pem().to_owned(), authority.key_pem().to_string().into());
+        let summary = Summary {
+            id: Uuid::now_v7(),
+            created_unix_ms,
+            cluster,
+            items,
+            missing,
+            machines,
+            silent_voters,
+            has_sealed_jobs: true,
+        };
+        let authority = (authority.root_pem().to_owned(), progress.authority_key.clone());
         let manifest = Manifest::seal(summary, records, authority, passphrase)?;
         let written_bytes = progress.written_bytes + repository.commit(lock, &manifest)?;
         tracing::info!(id = %manifest.summary.id, to = repository.url(), written_bytes, "backed up the cluster");
@@ -323,7 +346,9 @@ impl Creation<'_> {
         let (jobs, tenant) =
             (FinishedJobs { runner: self.services.jobs.runner()?, member: self.member }, &job.spec.image.tenant);
         let (mut writer, mut sent) = (repository.bucket.writer(tenant).map_err(BackupError::from)?, HashSet::new());
-        let mut write = |part: &[u8]| repository.write_part(&mut writer, tenant, &mut sent, part).map_err(BackupError::from);
+        let key = progress.job_key(id);
+        let mut write =
+            |part: &[u8]| repository.write_part(&mut writer, tenant, &mut sent, &key.encrypt(part)).map_err(BackupError::from);
         let payload = self.runtime.block_on(jobs.payload(job))?;
         let mut data = Data {
             parts: vec![write(&manifest::encode(job))?, write(payload.as_deref().unwrap_or_default())?],

@@ -4,7 +4,7 @@ use control::state::Job;
 use jobs::outputs::{Attempt, Record as Output};
 use uuid::Uuid;
 
-use crate::manifest::{self, FIRST_FORMAT, Item, Kind, Machines, Object, Record, Records, WITH_MACHINES};
+use crate::manifest::{self, FIRST_FORMAT, Item, Kind, Machines, Object, Record, Records, WITH_MACHINES, WITH_SEALED_JOBS};
 use crate::select::Filter;
 use crate::{Manifest, objects};
 
@@ -15,7 +15,8 @@ use crate::{Manifest, objects};
 pub fn manifest(bytes: &[u8]) {
     let id = bytes.get(1..17).and_then(|id| Uuid::from_slice(id).ok()).unwrap_or_default();
     // The later forms pass the checksum, so that the decoder is reached.
-    for file in [bytes, &manifest::frame(FIRST_FORMAT, bytes), &manifest::frame(WITH_MACHINES, bytes)] {
+    let framed = [FIRST_FORMAT, WITH_MACHINES, WITH_SEALED_JOBS].map(|format| manifest::frame(format, bytes));
+    for file in std::iter::once(bytes).chain(framed.iter().map(Vec::as_slice)) {
         if let Ok(decoded) = Manifest::decode(id, file) {
             assert_eq!(decoded.describe().id, id);
             let (objects, others) = decoded.plain_objects();
@@ -65,6 +66,7 @@ pub fn seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
         missing,
         machines: Machines::new(),
         silent_voters: Vec::new(),
+        has_sealed_jobs: false,
     };
     // The fields of `Sealed`: rounds, salt, nonce and ciphertext.
     let body = manifest::encode(&(summary, 600_000_u32, [1_u8; 16], [2_u8; 12], vec![3_u8; 20]));

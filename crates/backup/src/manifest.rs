@@ -7,14 +7,14 @@
 //! All parts are encoded with postcard, like the Raft log whose types they contain. Listing, verifying and pruning need only the
 //! summary. The records have its digest, so a restore notices a summary that was replaced.
 //!
-//! Format 1 lacks the last two.
+//! Format 1 lacks the last two. Before format 3, the parts of jobs were not encrypted.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use api::wire::{Backup, BackupProblem};
 use control::state::{Claim, ClaimKey, JobId, Quota, Rights, StoredSecret};
-use membership::seal::{Passphrase, SealError, Sealed};
+use membership::seal::{DataKey, Passphrase, SealError, Sealed};
 use node::settings::generate_secret;
 use serde::{Deserialize, Serialize};
 use storage::import::{CheckpointRecord, VolumeRecord};
@@ -26,6 +26,7 @@ use crate::BackupError;
 const MAGIC: [u8; 8] = *b"ffbackup";
 pub(crate) const FIRST_FORMAT: u32 = 1;
 pub(crate) const WITH_MACHINES: u32 = 2;
+pub(crate) const WITH_SEALED_JOBS: u32 = 3;
 /// Maximum size of a manifest in bytes.
 pub(crate) const LEN_MAX: usize = 256 << 20;
 
@@ -51,6 +52,9 @@ pub(crate) struct Summary {
     /// Voters that did not list their templates, and may have some that the backup lacks. Encoded after the machines.
     #[serde(skip)]
     pub(crate) silent_voters: Vec<String>,
+    /// Whether the parts of jobs are encrypted, which the format tells.
+    #[serde(skip)]
+    pub(crate) has_sealed_jobs: bool,
 }
 
 /// The machine of each paused machine and checkpoint, including missing ones, by [`Item::name`].
@@ -146,6 +150,8 @@ pub(crate) enum Record {
     Value(String, Secret),
     /// The tenant's `submit` users may build images. Its kind is that of quotas.
     SubmitBuilds,
+    /// Like `Job`, with parts that this key has encrypted. They hold the job's variables.
+    SealedJob(JobId, DataKey),
 }
 
 /// The encrypted part of a backup.
@@ -187,7 +193,8 @@ impl Manifest {
     }
 
     pub(crate) fn encode(&self) -> Result<Vec<u8>, BackupError> {
-        let bytes = frame(WITH_MACHINES, &encode(&(self, &self.summary.machines, &self.summary.silent_voters)));
+        let format = if self.summary.has_sealed_jobs { WITH_SEALED_JOBS } else { WITH_MACHINES };
+        let bytes = frame(format, &encode(&(self, &self.summary.machines, &self.summary.silent_voters)));
         if bytes.len() > LEN_MAX { Err(BackupError::TooLarge(LEN_MAX >> 20)) } else { Ok(bytes) }
     }
 
@@ -197,7 +204,7 @@ impl Manifest {
         let rest = bytes.strip_prefix(&MAGIC).ok_or(damaged("its manifest is not one"))?;
         let (format, rest) = rest.split_first_chunk().ok_or(damaged("its manifest is truncated"))?;
         let format = u32::from_le_bytes(*format);
-        if !(FIRST_FORMAT..=WITH_MACHINES).contains(&format) {
+        if !(FIRST_FORMAT..=WITH_SEALED_JOBS).contains(&format) {
             return Err(BackupError::Newer { id, found: format });
         }
         let checked = rest.split_first_chunk().filter(|(digest, body)| Digest::of(body) == Digest::from_bytes(**digest));
@@ -206,7 +213,8 @@ impl Manifest {
         let manifest = match format {
             FIRST_FORMAT => decode::<Self>(body),
             _ => decode::<(Self, Machines, Vec<String>)>(body).map(|(Self { summary, sealed }, machines, silent_voters)| {
-                Self { summary: Summary { machines, silent_voters, ..summary }, sealed }
+                let has_sealed_jobs = format == WITH_SEALED_JOBS;
+                Self { summary: Summary { machines, silent_voters, has_sealed_jobs, ..summary }, sealed }
             }),
         };
         let manifest = manifest.filter(|manifest| manifest.summary.id == id);
@@ -230,7 +238,7 @@ impl Manifest {
                 Kind::Volume => {
                     name.map(|name| Record::Volume(name, VolumeRecord { id: Uuid::now_v7(), token: generate_secret() }))
                 }
-                Kind::Job => item.name.parse().ok().map(|id| Record::Job(JobId(id))),
+                Kind::Job if !self.summary.has_sealed_jobs => item.name.parse().ok().map(|id| Record::Job(JobId(id))),
                 _ => None,
             };
             match record {
@@ -315,7 +323,7 @@ impl Manifest {
 }
 
 impl Summary {
-    /// Returns the digest that the sealed records have of the summary. It is the same in both formats.
+    /// Returns the digest that the sealed records have of the summary. It is the same in all formats.
     fn digest(&self) -> Digest {
         if self.machines.is_empty() && self.silent_voters.is_empty() {
             return Digest::of(&encode(self));

@@ -12,6 +12,7 @@ use control::command::Command;
 use control::state::{Claim, ClaimKey, ImageKey, Job, JobId, OutputGroup, StoredSecret, TenantStep};
 use identity::clock::now_ms;
 use machines::names::Reservation;
+use membership::seal::DataKey;
 use membership::{Membership, OperationError};
 use storage::import::{CheckpointRecord, VolumeRecord, derived_key, unused_key};
 use store::Store;
@@ -61,6 +62,7 @@ pub(crate) enum Change<'a> {
     Job {
         id: JobId,
         job: Box<Job>,
+        key: Option<DataKey>,
         is_new: bool,
     },
 }
@@ -143,7 +145,8 @@ impl<'a> Planner<'a> {
                 self.copy_if_lost(&state, &key_of(item)?, names::checkpoint(&tenant, id))
             }
             Record::Checkpoint(id, record) => Plan::Apply(Change::Checkpoint(id, record)),
-            Record::Job(id) => self.job(&state, item, id, tenant).await?,
+            Record::Job(id) => self.job(&state, item, id, tenant, None).await?,
+            Record::SealedJob(id, key) => self.job(&state, item, id, tenant, Some(key)).await?,
         })
     }
 
@@ -246,8 +249,15 @@ impl<'a> Planner<'a> {
         Ok(Plan::Apply(Change::Paused { id, record, once, is_new: listed.is_none(), name }))
     }
 
-    async fn job(&self, state: &State, item: &Item, id: JobId, tenant: Tenant) -> Result<Plan<'a>, OperationError> {
-        let encoded = read_part(self.repository, item, 0).await?;
+    async fn job(
+        &self,
+        state: &State,
+        item: &Item,
+        id: JobId,
+        tenant: Tenant,
+        key: Option<DataKey>,
+    ) -> Result<Plan<'a>, OperationError> {
+        let encoded = read_part(self.repository, item, 0, key.as_ref()).await?;
         let job = manifest::decode::<Job>(&encoded).filter(|job| job.spec.image.tenant == tenant).ok_or_else(invalid)?;
         let listed = state.jobs.get(&id);
         if listed.is_some_and(|other| !other.is_same_run(&job)) {
@@ -260,7 +270,7 @@ impl<'a> Planner<'a> {
         if is_kept && !job.output_groups(id).is_empty() {
             return Ok(Plan::Unchanged);
         }
-        Ok(Plan::Apply(Change::Job { id, job: Box::new(job), is_new: !is_kept }))
+        Ok(Plan::Apply(Change::Job { id, job: Box::new(job), key, is_new: !is_kept }))
     }
 
     /// For an object that the cluster lists: its image is stored if no node that is up has it, or if this node's copy is damaged.
@@ -274,16 +284,26 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// Reads one of the parts of an object.
-pub(crate) async fn read_part(repository: &Arc<Repository>, item: &Item, number: usize) -> Result<Vec<u8>, OperationError> {
+/// Reads one of the parts of an object, and decrypts it if the object has a key.
+pub(crate) async fn read_part(
+    repository: &Arc<Repository>,
+    item: &Item,
+    number: usize,
+    key: Option<&DataKey>,
+) -> Result<Vec<u8>, OperationError> {
     let repository = Arc::clone(repository);
     let tenant = item.tenant.clone().unwrap_or_default();
     let blobs = item.parts.get(number).ok_or_else(invalid)?.clone();
-    blocking(move || {
+    let key = key.cloned();
+    let reading = blocking(move || {
         repository.bucket.learn(&tenant, &[])?;
-        Ok(repository.read_part(&tenant, &blobs)?)
-    })
-    .await
+        let part = repository.read_part(&tenant, &blobs)?;
+        Ok(match key {
+            Some(key) => key.decrypt(part),
+            None => Some(part),
+        })
+    });
+    reading.await?.ok_or_else(invalid)
 }
 
 pub(crate) fn key_of(item: &Item) -> Result<ImageKey, OperationError> {

@@ -13,6 +13,7 @@ use control::command::Command;
 use control::state::{Claim, ClaimKey, HistoryStep, Job, JobId, Level, Rights};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use jobs::backup::FinishedJobs;
+use membership::seal::DataKey;
 use membership::{Membership, OperationError};
 use store::{Store, StoredImage};
 use uuid::Uuid;
@@ -156,7 +157,7 @@ impl Restore<'_> {
                     self.services.bucket.renew_paused(id, image.tenant()).await?;
                 }
             }
-            Change::Job { id, job, is_new } => return self.add_job(item, id, *job, is_new).await,
+            Change::Job { id, job, key, is_new } => return self.add_job(item, id, *job, key.as_ref(), is_new).await,
         }
         Ok(Outcome::Restored)
     }
@@ -174,13 +175,20 @@ impl Restore<'_> {
         Ok(())
     }
 
-    async fn add_job(&self, item: &Item, id: JobId, job: Job, is_new: bool) -> Result<Outcome, OperationError> {
+    async fn add_job(
+        &self,
+        item: &Item,
+        id: JobId,
+        job: Job,
+        key: Option<&DataKey>,
+        is_new: bool,
+    ) -> Result<Outcome, OperationError> {
         let jobs = FinishedJobs { runner: self.services.jobs.runner()?, member: self.member };
-        let payload = read_part(self.repository, item, 1).await?;
+        let payload = read_part(self.repository, item, 1, key).await?;
         jobs.add(id, job, Some(payload).filter(|payload| !payload.is_empty())).await?;
 
         for number in 2..item.parts.len() {
-            let batch = read_part(self.repository, item, number).await?;
+            let batch = read_part(self.repository, item, number, key).await?;
             jobs.store(id, manifest::decode(&batch).ok_or_else(invalid)?).await?;
         }
 

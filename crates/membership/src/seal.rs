@@ -1,4 +1,4 @@
-//! Encryption of the cluster's CA key at rest, with a passphrase that is stored separately.
+//! Encryption of the cluster's CA key and of backups at rest, with a passphrase that is stored separately.
 //!
 //! PBKDF2-HMAC-SHA256 derives a key from the passphrase, and ChaCha20-Poly1305 encrypts with it. Both come from ring.
 
@@ -6,7 +6,7 @@ use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
+use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::rand::{SecureRandom, SystemRandom};
 use ring::{hmac, pbkdf2};
 use serde::{Deserialize, Serialize};
@@ -35,6 +35,12 @@ pub struct Sealed {
     nonce: [u8; 12],
     bytes: Vec<u8>,
 }
+
+/// A key for data that is too large to be [`Sealed`] each time. Equal data has equal ciphertexts, which incremental backups need:
+/// the nonce is a MAC of the data, as in SIV mode.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("DataKey(..)")]
+pub struct DataKey([u8; 32]);
 
 /// Reason why a secret cannot be encrypted or decrypted.
 #[derive(Debug, Error)]
@@ -177,9 +183,67 @@ impl Sealed {
     }
 }
 
+impl DataKey {
+    /// Derives the key of one object from a random secret.
+    #[must_use]
+    pub fn derive(secret: &[u8], object: &[u8]) -> Self {
+        Self(mac(secret, object))
+    }
+
+    /// Returns the ciphertext, followed by its nonce.
+    ///
+    /// # Panics
+    /// If the data is larger than 256 GiB.
+    #[must_use]
+    pub fn encrypt(&self, data: &[u8]) -> Vec<u8> {
+        let tag = mac(&mac(&self.0, b"nonce"), data);
+        let nonce: [u8; NONCE_LEN] = std::array::from_fn(|index| tag[index]);
+
+        let mut bytes = data.to_vec();
+        let sealed = self.cipher().seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut bytes);
+        sealed.expect("the data is within the cipher's limit");
+        bytes.extend_from_slice(&nonce);
+        bytes
+    }
+
+    /// Returns the data, or `None` if it has another key or was changed.
+    #[must_use]
+    pub fn decrypt(&self, mut bytes: Vec<u8>) -> Option<Vec<u8>> {
+        let nonce = bytes.split_off(bytes.len().checked_sub(NONCE_LEN)?);
+        let nonce = Nonce::try_assume_unique_for_key(&nonce).ok()?;
+
+        let length = self.cipher().open_in_place(nonce, Aad::empty(), &mut bytes).ok()?.len();
+        bytes.truncate(length);
+        Some(bytes)
+    }
+
+    fn cipher(&self) -> LessSafeKey {
+        LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &mac(&self.0, b"cipher")).expect("the key has 32 bytes"))
+    }
+}
+
+fn mac(key: &[u8], data: &[u8]) -> [u8; 32] {
+    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), data);
+    tag.as_ref().try_into().expect("SHA-256 has 32 bytes")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn data_key_repeats_its_ciphertexts_and_detects_changes() {
+        let key = DataKey::derive(b"secret", b"one");
+        let encrypted = key.encrypt(b"API_KEY=sk-1");
+        assert!(!encrypted.windows(4).any(|window| window == b"sk-1"));
+        assert_eq!(encrypted, key.encrypt(b"API_KEY=sk-1"));
+        assert_ne!(encrypted[..8], key.encrypt(b"API_KEY=sk-2")[..8], "a nonce was used twice");
+
+        assert_eq!(key.decrypt(encrypted.clone()).unwrap(), b"API_KEY=sk-1");
+        assert_eq!(key.decrypt(encrypted[1..].to_vec()), None);
+        assert_eq!(key.decrypt(Vec::new()), None);
+        assert_eq!(DataKey::derive(b"secret", b"other").decrypt(encrypted), None);
+    }
 
     #[test]
     fn only_the_right_passphrase_decrypts() {

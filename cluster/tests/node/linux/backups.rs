@@ -90,7 +90,7 @@ fn real_cluster_of_three_is_restored_into_one_node() {
     let checksum = sh(node, &writer, "md5sum </data/random");
     let submit = |more: &[&str]| node.cli(&[&["run", BASE.name, "--detach"], more].concat()).out.trim().to_owned();
     let (finished, cancelled) = (
-        submit(&["-n", "4", "--", "sh", "-c", "echo {index}; exit {index}"]),
+        submit(&["-n", "4", "--env", "KEY=sk-of-the-job", "--", "sh", "-c", "echo {index}; exit {index}"]),
         submit(&["-n", "1", "--", "sh", "-c", "echo begun; sleep 999"]),
     );
     in_time("the task has begun", || node.cli(&["job", "logs", &cancelled, "0"]).out.contains("begun"));
@@ -109,6 +109,8 @@ fn real_cluster_of_three_is_restored_into_one_node() {
         .args(["-rlE", "sk-7f3a9c1e|BEGIN PRIVATE KEY", &path("backups/farfork-backup/backups")])
         .status();
     assert_eq!(grep.unwrap().code(), Some(1), "secrets are encrypted");
+    let grep = std::process::Command::new("grep").args(["-rl", "sk-of-the-job", &path("backups")]).status();
+    assert_eq!(grep.unwrap().code(), Some(1), "the variables of jobs are encrypted");
 
     // The second backup writes what has changed.
     sh(node, &writer, "head -c 10485760 /dev/urandom >/data/more; sync");

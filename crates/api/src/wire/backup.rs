@@ -104,7 +104,7 @@ pub struct RestoreRequest {
     /// Confirms that the earlier cluster will resume no machine, so that this one may.
     #[serde(default)]
     pub take_over: bool,
-    /// Restores only what needs no passphrase: templates, tags, volumes and jobs. Nothing then shows that the backup is authentic.
+    /// Restores only what needs no passphrase: templates, tags and volumes. Nothing then shows that the backup is authentic.
     #[serde(default)]
     pub no_passphrase: bool,
     /// New name for the one template, volume or paused machine that `only` chooses.
