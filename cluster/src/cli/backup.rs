@@ -32,7 +32,7 @@ const UNCOUNTED: &str = "kept, but not counted";
 
 /// Back up the cluster to a directory or an S3 bucket, or list, verify and prune backups
 ///
-/// A backup has everything but running machines: templates, tags, snapshots, checkpoints, paused machines, volumes, the results of
+/// A backup has running and paused machines, templates, tags, snapshots, checkpoints, volumes, the results of
 /// finished jobs, users, quotas, claims and secrets. Only data that the destination lacks is written, so an interrupted backup is
 /// continued by the next one. Run it on the host of a voter. Exits with 5 if the backup lacks an object, or if --keep
 /// could not be carried out.
@@ -276,7 +276,9 @@ pub(super) async fn restore(arguments: RestoreArguments, context: &Context) -> R
         let label = if dry_run { "would restore" } else { "restored" };
         let mut text = format!("{label} from backup {}: {}\n", short(backup), counts(restored));
         for RestoredObject { kind, name, detail } in objects {
-            if dry_run || ACCESS_KINDS.contains(&kind.as_str()) {
+            if let Some(machine) = detail.as_ref().filter(|_| kind == "checkpoint" && !dry_run) {
+                text += &format!("restored a machine that was running; start it with: farfork rollback {machine} {name}\n");
+            } else if dry_run || ACCESS_KINDS.contains(&kind.as_str()) {
                 let detail = detail.as_ref().map(|detail| format!(" ({detail})")).unwrap_or_default();
                 text += &format!("{label}: {}\n", one_line(&format!("{kind} {name}{detail}")));
             }

@@ -28,6 +28,8 @@ pub const RESERVED_RECORDS: &str = "farfork.";
 pub const GROUP_SNAPSHOT_RECORDS: &str = "farfork.group-snapshot/";
 /// The start of the keys of the records of Docker's images.
 pub const DOCKER_IMAGE_RECORDS: &str = "docker/1/image/";
+/// Message of the checkpoint as which a backup holds a running machine.
+pub const BACKUP_MESSAGE: &str = "running at the backup";
 /// The templates that a node builds at their first use.
 pub const BUILT_IN_TEMPLATES: [&str; 2] = ["base", "python"];
 /// Default RAM of a template that is built from a registry's image or a Dockerfile.

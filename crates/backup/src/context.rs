@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use api::ErrorCode;
 use jobs::service::Jobs;
+use machines::backups::MachineBackups;
 use machines::locator::Locator;
 use membership::{LocalNode, OperationError};
 use node::NodeError;
@@ -29,6 +30,8 @@ pub struct Services {
     pub bucket: Arc<BucketTier>,
     /// Finds running machines.
     pub locator: Arc<Locator>,
+    /// Saves running machines.
+    pub machines: Arc<MachineBackups>,
     /// Reads and stores the outputs of jobs.
     pub jobs: Arc<Jobs>,
 }

@@ -2,6 +2,8 @@
 //!
 //! The cluster does not stop, and an object may be removed before its data has been read. So the state is read again until all data
 //! of one state is in the repository. Later rounds copy only what has changed.
+//!
+//! Running machines are not part of that state. They come first, one at a time, so that the cluster needs room for only one image.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -10,23 +12,27 @@ use api::ShortId;
 use api::wire::{BackupAnswer, BackupRequest};
 use bucket::BucketError;
 use control::State;
-use control::catalog::Catalog;
+use control::catalog::{Catalog, names};
 use control::state::{ImageKey, JobId, Life, Work};
 use identity::clock::now_ms;
 use jobs::backup::FinishedJobs;
+use machines::backups::Staged;
 use membership::placing::name_of;
 use membership::seal::{DataKey, Passphrase};
 use membership::{Membership, OperationError};
+use node::NodeError;
+use node::settings::Record as MachineRecord;
 use node::volumes::mounted_versions;
+use storage::import::CheckpointRecord;
 use storage::volumes::Writes;
 use store::{Store, StoreError, StoredImage};
 use tokio::runtime::Handle;
-use types::{Digest, FullName, NodeId, Secret, Tenant};
+use types::{Digest, FullName, MachineId, NodeId, Secret, Tenant};
 use uuid::Uuid;
 
 use crate::context::{Cancellation, Services};
 use crate::lock::Lock;
-use crate::manifest::{self, Kind, Machines, Object, Record, Summary};
+use crate::manifest::{self, Kind, Machine, Machines, Object, Record, Summary};
 use crate::prune::Pruning;
 use crate::{BackupError, Manifest, Repository, Verifier, objects};
 
@@ -98,6 +104,51 @@ struct Unpublished {
     silent_voters: Vec<String>,
 }
 
+/// The machines that were running at the start of a backup.
+#[derive(Default)]
+struct RunningMachines {
+    /// The checkpoints of those that are in the repository.
+    checkpoints: Vec<Object>,
+    /// The versions of the volumes that they were writing to.
+    written: Vec<(FullName, MachineId, Digest)>,
+    left_out: Vec<(Kind, String, String)>,
+    /// All of them, by ID.
+    machines: Machines,
+}
+
+impl RunningMachines {
+    /// Adds the checkpoints to the objects of a state. A checkpoint fits only the versions that its machine's volumes had at that
+    /// instant, so those replace later ones.
+    fn add_to(&self, state: &State, objects: &mut Vec<Object>) {
+        for (name, machine, version) in &self.written {
+            let writer = state.volumes.get(name).and_then(|volume| volume.writer);
+            if writer.is_none_or(|writer| writer.machine != *machine) || state.paused.contains_key(machine) {
+                continue;
+            }
+
+            let shown = name.to_string();
+            if let Some(volume) =
+                objects.iter_mut().find(|object| object.item.kind == Kind::Volume && object.item.name == shown)
+            {
+                volume.item.images = vec![*version];
+            }
+        }
+        objects.extend(self.checkpoints.iter().cloned());
+    }
+
+    /// Returns the machines of these objects and of the gaps, with the names of the running ones.
+    fn machines_of(&self, objects: &[Object]) -> Machines {
+        let mut machines = objects::machines(objects);
+        for machine in machines.values_mut().filter(|machine| machine.name.is_none()) {
+            machine.name = self.machines.get(&machine.id.to_string()).and_then(|running| running.name.clone());
+        }
+        for (id, machine) in &self.machines {
+            machines.entry(id.clone()).or_insert_with(|| machine.clone());
+        }
+        machines
+    }
+}
+
 impl Creation<'_> {
     pub(crate) fn run(&self, request: &BackupRequest, passphrase: &Passphrase) -> Result<BackupAnswer, OperationError> {
         let repository = Repository::create(&request.to.url, &request.to.variables)?;
@@ -140,8 +191,7 @@ impl Creation<'_> {
         let mut progress = Progress { repository, verifier, copied: HashMap::new(), written_bytes: 0, authority_key };
         let copied = self.copy_all(&mut progress);
         repository.remember_damage();
-        let Contents { created_unix_ms, objects, missing, mut machines, silent_voters } = copied?;
-        self.name_running(&mut machines);
+        let Contents { created_unix_ms, objects, missing, machines, silent_voters } = copied?;
 
         let split = |Object { item, record }: Object| match record {
             Record::Job(id) => (item, Record::SealedJob(id, progress.job_key(id))),
@@ -183,41 +233,102 @@ impl Creation<'_> {
         Ok(answer)
     }
 
-    /// Adds the names of the running machines that have checkpoints. Without them, checkpoints can still be restored by ID.
-    fn name_running(&self, machines: &mut Machines) {
-        if machines.values().all(|machine| machines.contains_key(&machine.id.to_string())) {
-            return;
+    fn copy_running(&self, progress: &mut Progress<'_>) -> Result<RunningMachines, OperationError> {
+        let listed = self.runtime.block_on(self.services.machines.list_running())?;
+        let mut running = RunningMachines::default();
+        for (node, error) in listed.silent {
+            let name = format!("on {}", name_of(&self.member.consensus.stale(), node));
+            running.left_out.push((Kind::Machine, name, format!("the node has not listed its machines: {error}")));
         }
-        let running = match self.runtime.block_on(self.services.locator.find_all(None)) {
-            Ok(running) => running,
-            Err(error) => {
-                tracing::warn!(%error, "cannot add the names of running machines to a backup");
-                return;
-            }
-        };
 
-        let names: HashMap<_, _> =
-            running.iter().map(|found| (found.record.id, found.record.name.as_ref().map(ToString::to_string))).collect();
-        for machine in machines.values_mut().filter(|machine| machine.name.is_none()) {
-            machine.name = names.get(&machine.id).cloned().flatten();
+        for (id, (record, node)) in listed.machines {
+            self.cancellation.check()?;
+            let name = record.name.as_ref().map(ToString::to_string);
+            running.machines.insert(id.to_string(), Machine { id, tenant: record.tenant.clone(), name: name.clone() });
+
+            let mut failure = self.copy_machine(progress, &mut running, &record, node)?;
+            if failure.is_some() {
+                // It may have ended, moved or been paused since it was listed. The state has the paused ones.
+                match self
+                    .runtime
+                    .block_on(self.services.locator.find(id, None))
+                    .map(|found| found.and_then(|found| found.node))
+                {
+                    Ok(Some(node)) => failure = self.copy_machine(progress, &mut running, &record, node)?,
+                    Ok(None) => failure = None,
+                    Err(_) => {}
+                }
+            }
+            if let Some(cause) = failure {
+                let name = name.unwrap_or_else(|| "it".to_owned());
+                running.left_out.push((Kind::Machine, id.to_string(), format!("{name} could not be saved: {cause}")));
+            }
         }
+        Ok(running)
+    }
+
+    /// Copies a running machine, and adds it to `running`. Returns the reason if it cannot be saved or read from the cluster.
+    fn copy_machine(
+        &self,
+        progress: &mut Progress<'_>,
+        running: &mut RunningMachines,
+        machine: &MachineRecord,
+        node: NodeId,
+    ) -> Result<Option<String>, OperationError> {
+        let checkpoint = Uuid::now_v7();
+        let outcome = match self.runtime.block_on(self.services.machines.stage(machine.id, node, checkpoint)) {
+            Ok(Some(staged)) => self.copy_staged(progress, running, checkpoint, staged),
+            Ok(None) => return Ok(None),
+            Err(error) => Ok(Some(error.to_string())),
+        };
+        self.runtime.block_on(self.services.machines.unstage(&machine.tenant, checkpoint));
+        outcome
+    }
+
+    fn copy_staged(
+        &self,
+        progress: &mut Progress<'_>,
+        running: &mut RunningMachines,
+        checkpoint: Uuid,
+        Staged { record, encoded }: Staged,
+    ) -> Result<Option<String>, OperationError> {
+        let state = self.runtime.block_on(self.member.read())?;
+        let tenant = &record.tenant;
+        let Some(digest) = Membership::template(&state, &names::checkpoint(tenant, checkpoint)) else {
+            return Ok(Some("its image was removed during the backup".to_owned()));
+        };
+        if let Err(cause) = self.copy(progress, &state, &Source::Image(ImageKey { tenant: tenant.clone(), digest }))? {
+            return Ok(Some(cause));
+        }
+
+        for (name, version) in &record.written_versions {
+            running.written.push((FullName::parse_of(name, tenant).map_err(NodeError::from)?, record.id, *version));
+        }
+        let stored = CheckpointRecord { machine: Some(record.id), history: encoded };
+        running.checkpoints.push(objects::checkpoint(tenant, checkpoint, digest, stored));
+        Ok(None)
     }
 
     fn copy_all(&self, progress: &mut Progress<'_>) -> Result<Contents, OperationError> {
         let Unpublished { own: unpublished, mut left_out, silent_voters } = self.unpublished_templates()?;
+        // The writers flush first, because their volumes are taken as they are when the machines are saved.
         left_out.extend(self.publish_volumes()?);
+        let running = self.copy_running(progress)?;
+        left_out.extend_from_slice(&running.left_out);
+
         let mut state = self.runtime.block_on(self.member.read())?;
         for round in 1.. {
             let created_unix_ms = now_ms();
             let mut objects = objects::of(&state, created_unix_ms);
             objects.extend(unpublished.iter().cloned());
+            running.add_to(&state, &mut objects);
             // Paused machines and volumes change most often, so they are read first.
             objects.sort_by_key(|object| !matches!(object.item.kind, Kind::Paused | Kind::Volume));
             let mut contents = Contents {
                 created_unix_ms,
                 objects: Vec::new(),
                 missing: left_out.clone(),
-                machines: objects::machines(&objects),
+                machines: running.machines_of(&objects),
                 silent_voters: silent_voters.clone(),
             };
             let mut failed = Vec::new();
@@ -430,9 +541,9 @@ fn apply_retention(
     backups.push(new.id);
 
     if !new.missing.is_empty() || !new.silent_voters.is_empty() {
-        let reason = match new.missing.is_empty() {
-            true => format!("{} did not respond and may have more templates", new.silent_voters.join(" and ")),
-            false => "it is incomplete".to_owned(),
+        let reason = match new.silent_voters.is_empty() {
+            true => "it is incomplete".to_owned(),
+            false => format!("{} did not respond and may have more templates", new.silent_voters.join(" and ")),
         };
         answer.retention_failed = backups.len() > keep as usize;
         answer.warning = Some(format!("this backup replaces no earlier one, since {reason}"));

@@ -1,4 +1,4 @@
-//! Backups of a cluster (decision 76): everything but its running machines, in a directory or a bucket.
+//! Backups of a cluster (decision 76): its machines, stored objects and settings, in a directory or a bucket.
 //!
 //! ```text
 //! DEST/farfork-backup/backups/ID             the manifest of one backup: its objects, and their encrypted records

@@ -121,6 +121,8 @@ pub(crate) enum Kind {
     Base,
     Job,
     Record,
+    /// A running machine that the backup lacks. The others are checkpoints.
+    Machine,
 }
 
 /// The rest of an object.

@@ -5,14 +5,16 @@ use std::collections::BTreeSet;
 use control::State;
 use control::catalog::{self, names};
 use control::state::Claim;
+use machines::backups::is_staged;
 use membership::Membership;
 use storage::import::{CheckpointRecord, VolumeRecord};
 use types::{Digest, FullName, Name, Tenant};
+use uuid::Uuid;
 
 use crate::machine_record;
 use crate::manifest::{Item, Kind, Machine, Machines, Object, Record};
 
-/// Returns everything but the build cache and unfinished jobs, in the order of the kinds. Items lack their mounted volumes and parts.
+/// Returns everything but running machines, the build cache and unfinished jobs, in the order of the kinds. Items lack their mounted volumes and parts.
 pub(crate) fn of(state: &State, now_unix_ms: u64) -> Vec<Object> {
     let mut objects = settings(state, now_unix_ms);
     let generated = state.templates.iter().filter(|((_, name), _)| catalog::Kind::of(name).is_generated());
@@ -34,7 +36,7 @@ pub(crate) fn of(state: &State, now_unix_ms: u64) -> Vec<Object> {
         let record = Record::Paused(*id, paused.record.clone());
         objects.push(object(Kind::Paused, Some(&paused.image.tenant), id.to_string(), Some(paused.image.digest), record));
     }
-    for (id, checkpoint) in state.histories.checkpoints.iter() {
+    for (id, checkpoint) in state.histories.checkpoints.iter().filter(|(id, checkpoint)| !is_staged(**id, checkpoint)) {
         let Some(digest) = Membership::template(state, &names::checkpoint(&checkpoint.tenant, *id)) else { continue };
         let kind = if checkpoint.is_base() { Kind::Base } else { Kind::Checkpoint };
         let record =
@@ -62,6 +64,10 @@ pub(crate) fn machines(objects: &[Object]) -> Machines {
         machines.insert(item.name.clone(), Machine { id, tenant: item.tenant.clone().unwrap_or_default(), name });
     }
     machines
+}
+
+pub(crate) fn checkpoint(tenant: &Tenant, id: Uuid, digest: Digest, record: CheckpointRecord) -> Object {
+    object(Kind::Checkpoint, Some(tenant), id.to_string(), Some(digest), Record::Checkpoint(id, record))
 }
 
 pub(crate) fn template(tenant: &Tenant, name: &Name, digest: Digest) -> Object {

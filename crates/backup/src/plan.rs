@@ -11,6 +11,7 @@ use control::catalog::{Catalog, names};
 use control::command::Command;
 use control::state::{Claim, ClaimKey, ImageKey, Job, JobId, OutputGroup, StoredSecret, TenantStep};
 use identity::clock::now_ms;
+use machines::backups::is_from_backup;
 use machines::names::Reservation;
 use membership::seal::DataKey;
 use membership::{Membership, OperationError};
@@ -144,7 +145,7 @@ impl<'a> Planner<'a> {
             Record::Checkpoint(id, _) if state.histories.checkpoints.contains_key(&id) => {
                 self.copy_if_lost(&state, &key_of(item)?, names::checkpoint(&tenant, id))
             }
-            Record::Checkpoint(id, record) => Plan::Apply(Change::Checkpoint(id, record)),
+            Record::Checkpoint(id, record) => self.checkpoint(id, record).await?,
             Record::Job(id) => self.job(&state, item, id, tenant, None).await?,
             Record::SealedJob(id, key) => self.job(&state, item, id, tenant, Some(key)).await?,
         })
@@ -247,6 +248,17 @@ impl<'a> Planner<'a> {
         let record = listed.map_or(record, |paused| &paused.record);
         let record = machine_record::with_hold(record, !self.takes_over).ok_or_else(invalid)?;
         Ok(Plan::Apply(Change::Paused { id, record, once, is_new: listed.is_none(), name }))
+    }
+
+    async fn checkpoint(&self, id: Uuid, record: CheckpointRecord) -> Result<Plan<'a>, OperationError> {
+        let was_running = record.machine.filter(|_| is_from_backup(&record.history));
+        if let Some(machine) = was_running
+            && !self.is_named
+            && self.services.locator.find(machine, None).await?.is_some()
+        {
+            return Ok(Plan::Skip("the cluster still has its machine; to roll that back to the backup, name it"));
+        }
+        Ok(Plan::Apply(Change::Checkpoint(id, record)))
     }
 
     async fn job(

@@ -13,6 +13,7 @@ use control::command::Command;
 use control::state::{Claim, ClaimKey, HistoryStep, Job, JobId, Level, Rights};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use jobs::backup::FinishedJobs;
+use machines::backups::is_from_backup;
 use membership::seal::DataKey;
 use membership::{Membership, OperationError};
 use store::{Store, StoredImage};
@@ -249,7 +250,7 @@ impl Restore<'_> {
     }
 }
 
-/// Returns the rights of a user, or the name of a machine.
+/// Returns the rights of a user, the name of a paused machine, or the ID of a machine that was running.
 fn detail(record: &Record) -> Option<String> {
     match record {
         Record::User { rights: Rights { level, tenant }, .. } => {
@@ -264,6 +265,7 @@ fn detail(record: &Record) -> Option<String> {
             })
         }
         Record::Paused(_, record) => machine_record::name(record),
+        Record::Checkpoint(_, record) if is_from_backup(&record.history) => record.machine.map(|id| id.to_string()),
         _ => None,
     }
 }

@@ -15,6 +15,7 @@ use api::ShortId;
 use api::rules::machine_name;
 use api::wire::{BackupProblem, History};
 use control::catalog;
+use machines::backups::is_from_backup;
 use machines::checkpoints::decode_record;
 use machines::groups::templates_of_snapshot;
 use machines::networks::record_key;
@@ -109,7 +110,7 @@ impl Filter<'_> {
 
     /// Returns whether a user's text names an object or its machine.
     fn is_match(&self, given: &str, kind: Kind, name: &str) -> bool {
-        let machine = self.machines.get(name).filter(|_| matches!(kind, Kind::Paused | Kind::Checkpoint));
+        let machine = self.machines.get(name).filter(|_| matches!(kind, Kind::Paused | Kind::Checkpoint | Kind::Machine));
         let as_machine = given.strip_prefix("machine:").filter(|_| machine.is_some());
         let given = given.strip_prefix(&format!("{kind}:")).or(as_machine).unwrap_or(given);
 
@@ -170,14 +171,16 @@ impl Needs {
             }
             Record::Paused(_, text) => {
                 let Ok(record) = serde_json::from_str::<MachineRecord>(text.expose()) else { return };
-                let written = record.written_versions.keys().filter_map(|name| FullName::parse_of(name, tenant).ok());
-                self.volumes.extend(written.map(|name| name.to_string()));
+                self.add_volumes(tenant, &record);
                 self.add_networks(tenant, &record);
                 record.history
             }
             Record::Checkpoint(_, checkpoint) => {
                 if let Some(record) = decode_record(&checkpoint.history) {
                     self.add_networks(tenant, &record);
+                    if is_from_backup(&checkpoint.history) {
+                        self.add_volumes(tenant, &record);
+                    }
                 }
                 serde_json::from_str(checkpoint.history.expose()).ok().flatten()
             }
@@ -187,6 +190,11 @@ impl Needs {
         self.authorities.insert(tenant.clone());
         self.claims.insert(tenant.clone());
         self.bases.extend(history.iter().flat_map(|history| node::history::bases(tenant, history)).map(|id| id.to_string()));
+    }
+
+    fn add_volumes(&mut self, tenant: &Tenant, machine: &MachineRecord) {
+        let written = machine.written_versions.keys().filter_map(|name| FullName::parse_of(name, tenant).ok());
+        self.volumes.extend(written.map(|name| name.to_string()));
     }
 
     fn add_networks(&mut self, tenant: &Tenant, machine: &MachineRecord) {

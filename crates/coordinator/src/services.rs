@@ -7,6 +7,7 @@ use backup::Backups;
 use builds::Builds;
 use jobs::service::Jobs;
 use machines::attachments::Attachments;
+use machines::backups::MachineBackups;
 use machines::checkpoints::Checkpoints;
 use machines::claims::EffectClaims;
 use machines::fork::Forks;
@@ -204,8 +205,21 @@ impl Services {
             checkpoints.clone(),
             inspector.clone(),
         ));
-        let history_requests =
-            Arc::new(HistoryRequests::new(local.clone(), moves.clone(), rollbacks.clone(), inspector.clone(), merges.clone()));
+        let machine_backups = Arc::new(MachineBackups::new(
+            local.clone(),
+            templates.clone(),
+            volumes.clone(),
+            histories.clone(),
+            checkpoints.clone(),
+        ));
+        let history_requests = Arc::new(HistoryRequests::new(
+            local.clone(),
+            moves.clone(),
+            rollbacks.clone(),
+            inspector.clone(),
+            merges.clone(),
+            machine_backups.clone(),
+        ));
         let builds = Arc::new(Builds::new(
             local.clone(),
             quotas.clone(),
@@ -238,6 +252,7 @@ impl Services {
             importer: importer.clone(),
             bucket: bucket.clone(),
             locator: locator.clone(),
+            machines: machine_backups,
             jobs: jobs.clone(),
         });
         let events = Arc::new(Events::new(local.clone()));

@@ -4,6 +4,7 @@
 
 mod arrivals;
 pub mod attachments;
+pub mod backups;
 mod batch;
 mod broadcast;
 pub mod checkpoints;

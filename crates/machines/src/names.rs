@@ -12,7 +12,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::rules::{NAME_LABEL, is_machine_name, machine_name};
+use api::rules::{BACKUP_MESSAGE, NAME_LABEL, is_machine_name, machine_name};
 use api::{Caller, ErrorCode, ShortId};
 use control::State;
 use control::catalog::Kind;
@@ -86,8 +86,8 @@ impl Names {
         Self { local: local.clone(), reserved: Mutex::default() }
     }
 
-    /// Returns the ID of the caller's running or paused machine of this name, or else of the one that has ended or was lost last.
-    /// Returns any text that is not a name unchanged.
+    /// Returns the ID of the caller's running or paused machine of this name, or else of the one that has ended or was lost last,
+    /// or else of one that a backup has brought back. Returns any text that is not a name unchanged.
     ///
     /// # Errors
     /// Fails if no machine has the name, if several have, or if it may be on a node that does not respond.
@@ -115,7 +115,9 @@ impl Names {
         if let Some(node) = silent {
             return Err(self.unreachable(given, node).into());
         }
-        Ok(uses.ended.max(self.last_lost(&name).await).ok_or_else(unknown)?.1.to_string())
+
+        let ended = uses.ended.max(self.last_lost(&name).await).map(|(_, id)| id);
+        Ok(ended.or_else(|| restored_named(&self.local.stale_state(), &name)).ok_or_else(unknown)?.to_string())
     }
 
     /// Reserves a name for a machine that is about to start.
@@ -257,6 +259,17 @@ fn paused_named<'a>(state: &'a State, name: &'a FullName) -> impl Iterator<Item 
     let likely = state.paused.values().filter(move |of| of.image.tenant == name.tenant && of.record.expose().contains(&label));
     let records = likely.filter_map(|paused| record_of(paused).ok());
     records.filter(|record| record.name.as_ref() == Some(&name.name)).map(|record| record.id)
+}
+
+/// Returns the machine of this name that was running at the newest restored backup. Only its checkpoint is in the cluster.
+fn restored_named(state: &State, name: &FullName) -> Option<MachineId> {
+    let label = format!("\"{NAME_LABEL}\":\"{}\"", name.name);
+    let mut own = state.histories.checkpoints.values().filter(|checkpoint| checkpoint.tenant == name.tenant);
+    let newest = own.rfind(|checkpoint| {
+        let encoded = checkpoint.history.expose();
+        encoded.contains(&label) && encoded.contains(BACKUP_MESSAGE)
+    });
+    newest?.machine
 }
 
 /// Returns the name that a user has given to the template with this digest.

@@ -101,7 +101,7 @@ fn real_cluster_of_three_is_restored_into_one_node() {
 
     let made = node.json(&["backup", &path("backups")]);
     let objects = json!({
-        "user": 1, "quota": 2, "secrets_ca": 1, "secret": 1, "claims": 1, "template": 3, "volume": 1, "paused": 1, "checkpoint": 1, "job": 2
+        "user": 1, "quota": 2, "secrets_ca": 1, "secret": 1, "claims": 1, "template": 3, "volume": 1, "paused": 1, "checkpoint": 2, "job": 2
     });
     assert_eq!((&made["backup"]["objects"], &made["backup"]["missing"]), (&objects, &json!([])), "{running} is not in it");
     assert_eq!(cluster.node(2).cli(&["backup", &path("backups"), "--output", "json"]).error_code(), "AUTHORITY_SEALED");
@@ -113,11 +113,11 @@ fn real_cluster_of_three_is_restored_into_one_node() {
     assert_eq!(grep.unwrap().code(), Some(1), "the variables of jobs are encrypted");
 
     // The second backup writes what has changed.
-    sh(node, &writer, "head -c 10485760 /dev/urandom >/data/more; sync");
+    sh(node, &writer, "head -c 10485760 /dev/urandom >/data/more; echo running >/tmp/note");
     let again = node.json(&["backup", &path("backups"), "--keep", "1"]);
     let written = again["written_bytes"].as_u64().unwrap();
     println!("the first backup wrote {} bytes, and the second {written}", made["written_bytes"]);
-    assert!((10 << 20..30 << 20).contains(&written) && again["removed"] == json!([made["backup"]["id"]]), "{again}");
+    assert!((10 << 20..60 << 20).contains(&written) && again["removed"] == json!([made["backup"]["id"]]), "{again}");
     node.json(&["backup", "verify", &path("backups")]);
 
     (0..3).for_each(|host| cluster.crash(host));
@@ -149,6 +149,9 @@ fn real_cluster_of_three_is_restored_into_one_node() {
     node.json(&["fork", "team/probe"]);
     let of_snapshot = only_child(&node.json(&["fork", "mounted"]));
     assert_eq!(sh(node, &of_snapshot, "echo 3 >/proc/sys/vm/drop_caches; cat /data/note"), "first");
+    node.json(&["rollback", &writer]);
+    assert_eq!(sh(node, &writer, "cat /tmp/note /data/note"), "running\nsecond");
+    node.json(&["kill", &writer]);
     let ann = User::on(&cluster, 3);
     let authority = node.json(&["user", "add", "other", "--tenant", "default", "--level", "submit"])["authority"].take();
     assert_eq!(

@@ -150,7 +150,8 @@ pub struct RestoredObject {
     pub kind: String,
     /// Its name or ID.
     pub name: String,
-    /// The rights of a user, or the name of a machine.
+    /// The rights of a user, or the name of a paused machine. For the checkpoint of a machine that was running at the backup, the
+    /// ID of that machine, which a rollback starts again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
 }

@@ -89,3 +89,22 @@ fn real_restore_can_be_rehearsed_and_gives_other_names() {
     let running = node.machines();
     assert!(running.contains(&machine) && !running.contains(&namesake), "{running:?}");
 }
+
+#[test]
+fn real_running_machine_comes_back_by_its_name() {
+    let cluster = Cluster::new("running", 1, 1);
+    let work = tempfile::tempdir().unwrap();
+    let place = work.path().to_str().unwrap();
+    let node = cluster.node(0);
+    cluster.template(0, "app");
+    let machine = ids(&node.json(&["fork", "app", "--name", "work"])["children"]).remove(0);
+
+    assert_eq!(node.json(&["backup", place])["backup"]["objects"], json!({ "template": 1, "checkpoint": 1 }));
+    assert_ne!(node.cli(&["rollback", "work"]).code, Some(0), "a backup gives the machine no checkpoint");
+    assert_eq!(node.json(&["restore", place])["restored"], json!({}));
+
+    node.json(&["kill", "work"]);
+    assert_eq!(node.json(&["restore", place])["objects"][0]["detail"], machine.as_str());
+    node.json(&["rollback", "work"]);
+    assert_eq!(node.machines(), [machine.as_str()]);
+}
