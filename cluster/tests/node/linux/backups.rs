@@ -190,6 +190,24 @@ fn real_volumes_and_snapshots_that_mount_them_leave_their_cluster() {
         state
     };
 
+    // Only what continues a machine gets its variables.
+    let keyed = only_child(&node.json(&["fork", BASE.name, "--env", "KEY=sk-1"]));
+    sh(node, &keyed, "echo kept >/dev/shm/note");
+    node.json(&["snapshot", &keyed, "keyed"]);
+    let checkpoint = node.json(&["checkpoint", &keyed])["template"].as_str().unwrap().to_owned();
+    for (arguments, expected) in [
+        (&["fork", "keyed"][..], "[] []"),
+        (&["fork", "keyed", "--env", "OWN=1"], "[] [1]"),
+        (&["fork", checkpoint.as_str()], "[sk-1] []"),
+        (&["branch", keyed.as_str()], "[sk-1] []"),
+    ] {
+        let child = only_child(&node.json(arguments));
+        assert_eq!(sh(node, &child, r#"echo "[$KEY] [$OWN]""#), expected, "{arguments:?}");
+        node.json(&["kill", &child]);
+    }
+    let resized = node.cli(&["fork", "keyed", "--ram", "96MiB"]);
+    assert!(resized.code != Some(0) && resized.err.contains("/dev/shm/note"), "{resized:?}");
+
     let other = new.node(0);
     let refused = |arguments: &[&str], cause: &str| {
         let said = other.cli(arguments);
