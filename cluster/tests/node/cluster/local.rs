@@ -45,10 +45,11 @@ impl Local {
     }
 
     /// Runs a command against a node. It must succeed.
-    fn request(&self, node: &str, arguments: &[&str]) {
+    fn request(&self, node: &str, arguments: &[&str]) -> String {
         let socket = self.path().join(node).join("farfork.sock");
         let said = CliOutput::of(Command::new(PROGRAM).args(arguments).arg("--socket").arg(socket).output().unwrap());
         assert_eq!(said.code, Some(0), "{arguments:?}: {said:?}");
+        said.out
     }
 
     /// Returns the contents of `up.json`, or null if there is none.
@@ -268,18 +269,37 @@ fn node_gets_another_port_if_its_own_is_taken_during_startup() {
 }
 
 #[test]
+fn down_saves_machines_in_place_and_up_resumes_them() {
+    let local = Local::new();
+    local.json(&["up", "--nodes", "2", "--no-namespaces"]);
+    local.request("node-1", &["fork", "--guest", "probe", "--ram", "16MiB", "--name", "work"]);
+    let place = || {
+        let shown: Value = serde_json::from_str(&local.request("node-2", &["show", "work", "--output=json"])).unwrap();
+ let machine = &shown["machine"];
+        (machine["id"].clone(), machine["node"].clone(), machine["state"].clone())
+    };
+    let before = place();
+
+    for _ in 0..2 {
+        assert_eq!(local.json(&["down"])["killed_machines"], 0);
+        local.json(&["up"]);
+        assert_eq!(place(), before);
+    }
+}
+
+#[test]
 fn down_reports_the_machines_that_it_kills_or_loses() {
     let local = Local::new();
     local.json(&["up", "--nodes", "1", "--no-namespaces"]);
     local.request("node-1", &["fork", "--guest", "probe", "-n", "2"]);
-    assert_eq!(local.json(&["down"])["killed_machines"], 2);
+    assert_eq!(local.json(&["down", "--kill"])["killed_machines"], 2);
 
     // The first store has no room for a machine.
     let note = local.path().join("node-1/data/store/NOTES/stop-report-1.lost.json");
     let mut first_loss = Vec::new();
     for (store_limit, code, lost) in [("1KiB", 5, 1), ("1GiB", 0, 0)] {
         let mut up = local.command(&["up"]);
-        up.env("FARFORK_ON_STOP", "preserve").args(["--", "--store-limit", store_limit]);
+        up.args(["--", "--store-limit", store_limit]);
         if lost > 0 {
             up.args(["--preserve-timeout", "1s"]);
         }
@@ -297,7 +317,7 @@ fn down_reports_the_machines_that_it_kills_or_loses() {
     }
 
     // A node that stops right after its start still has the report of an earlier stop.
-    assert!(local.command(&["up"]).env("FARFORK_ON_STOP", "preserve").output().unwrap().status.success());
+    assert!(local.command(&["up"]).output().unwrap().status.success());
     eventually("the node has passed on its report", || !note.exists());
     std::fs::write(&note, first_loss).unwrap();
     assert_eq!(ids(&local.json(&["down"])["lost_machines"]).len(), 0);

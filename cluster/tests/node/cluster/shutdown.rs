@@ -211,13 +211,32 @@ fn real_full_store_and_corrupt_note_are_reported() {
 }
 
 #[test]
-fn node_outside_a_cluster_reports_the_machines_that_it_cannot_preserve() {
-    let mut node = Node::start_with("", &["--on-stop=preserve"]);
-    let id = ids(&node.json(&["fork", "--guest", "probe", "--ram", "16MiB"])["children"]).remove(0);
+fn real_node_outside_a_cluster_keeps_its_machines_by_default_or_reports_them() {
+    let start = |directory, flags: &[&str]| {
+        let mut command = std::process::Command::new(crate::support::PROGRAM);
+        command.env_remove("FARFORK_ON_STOP");
+        Node::start_by(command, directory, &[&[linux::cpu().as_str()], flags].concat())
+    };
+    let stop = |mut node: Node| {
+        node.signal(Signal::TERM);
+        (node.wait().code(), node.log(), node.crash())
+    };
 
-    node.signal(Signal::TERM);
-    assert_eq!(node.wait().code(), Some(5));
-    assert!(node.log().lines().any(|line| line.contains("killing a machine") && line.contains(&id)), "{}", node.log());
+    let mut node = start(tempfile::tempdir().unwrap(), &[]);
+    linux::provide(&node, linux::BASE);
+    let id = ids(&node.json(&["fork", "base", "--name", "work"])["children"]).remove(0);
+    for (note, next_flags) in [("one", &[][..]), ("two", &["--store-limit=1KiB"])] {
+        linux::sh(&node, "work", &format!("echo {note} >>/tmp/note"));
+        let (code, log, directory) = stop(node);
+        assert_eq!(code, Some(0), "{log}");
+        node = start(directory, next_flags);
+    }
+
+    assert_eq!(linux::sh(&node, "work", "cat /tmp/note"), "one\ntwo");
+    assert!(crate::stored::Stored::of(node.path()).names().iter().all(|name| !name.starts_with("paused.")));
+    let (code, log, _) = stop(node);
+    assert_eq!(code, Some(5), "the store has no room");
+    assert!(log.lines().any(|line| line.contains("killing a machine") && line.contains(&id)), "{log}");
 }
 
 #[test]

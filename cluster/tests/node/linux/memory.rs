@@ -50,6 +50,32 @@ fn real_machine_over_its_memory_limit_is_killed_and_one_within_it_is_not() {
 }
 
 #[test]
+fn real_memory_limit_holds_across_pauses_and_moves() {
+    let cluster = Cluster::for_linux("limits", 2, 1);
+    let node = cluster.node(0);
+    provide(node, ROOMY);
+    let write = |machine: &str, file: usize| {
+        super::exec(node, machine, &format!("yes | head -c 65536 >/tmp/y; cat $(yes /tmp/y | head -n 192) >/dev/shm/{file}; sleep 1"))
+    };
+
+    for is_moved in [false, true] {
+        let [modest, greedy] = [(); 2].map(|()| only_child(&node.json(&["fork", ROOMY.name, "--memory-limit=32MiB", "--on=node-0"])));
+        let renew = |machine: &str, round: usize| match is_moved {
+            true => node.cli(&["move", machine, "--on", &format!("node-{}", (round + 1) % 2)]),
+            false => [node.cli(&["pause", machine]), node.cli(&["resume", machine])].into_iter().next_back().unwrap(),
+        };
+
+        // Each round writes 12 MiB: to a new file in one machine, and to the same file in the other.
+        let end = (0..12).find(|round| write(&greedy, *round).code != Some(0) || renew(&greedy, *round).code != Some(0));
+        assert!(end.is_some_and(|round| round >= 2), "moved: {is_moved}; ended in round {end:?}");
+        in_time("the machine is killed", || node.cli(&["show", &greedy]).out.contains("OOM"));
+        for round in 0..=end.unwrap() {
+            assert_eq!((write(&modest, 0).code, renew(&modest, round).code), (Some(0), Some(0)), "moved: {is_moved}");
+        }
+    }
+}
+
+#[test]
 fn real_memory_that_a_guest_frees_returns_to_the_host() {
     let node = node(&[]);
     provide(&node, ROOMY);

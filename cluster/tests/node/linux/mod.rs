@@ -29,6 +29,7 @@ mod on_kvm;
 mod oracle;
 mod packages;
 mod policy;
+mod ports;
 mod private;
 mod programs;
 mod python;

@@ -196,6 +196,16 @@ mod scripted {
     }
 
     #[test]
+    fn checkpoints_have_their_copies_and_outlast_later_ones_and_adoptions() {
+        assert_passes(Script::Checkpoints);
+    }
+
+    #[test]
+    fn a_resume_whose_node_crashes_leaves_its_machine_recoverable() {
+        assert_passes(Script::LostResume);
+    }
+
+    #[test]
     fn a_checkpoint_without_an_image_keeps_no_base() {
         assert_passes(Script::StaleRecord);
     }

@@ -15,6 +15,7 @@ mod recovery;
 mod replicas;
 mod restarts;
 mod rounds;
+mod saving;
 mod stops;
 mod volumes;
 
@@ -62,6 +63,8 @@ pub(crate) enum Script {
     Restarts,
     Broadcasts,
     Kills,
+    Checkpoints,
+    LostResume,
     Volumes,
     Groups,
     GroupFaults,
@@ -104,6 +107,8 @@ pub(crate) async fn run(world: Arc<World>, script: Script) -> Outcome {
             Script::Restarts => restarts::register_before_writing(&world, host).await,
             Script::Broadcasts => broadcasts::overlap_moves(&world, host).await,
             Script::Kills => kills::overlap_pauses_and_resumes(&world, host).await,
+            Script::Checkpoints => world.process(host).run(saving::keep_checkpoints).await,
+            Script::LostResume => saving::lose_the_resuming_node(&world, host).await,
             Script::Groups => groups::stay_together(&world, host).await,
             Script::GroupFaults => groups::survive_faults(&world).await,
             Script::Recovery => recovery::lose_the_majority(&world).await,
