@@ -44,6 +44,14 @@ pub fn count(quick: u64, full: u64) -> u64 {
     }
 }
 
+/// Enables KSM for this process and its later children, as systemd's `MemoryKSM=yes` does.
+///
+/// # Errors
+/// If the kernel has no such setting.
+pub fn allow_page_merging() -> io::Result<()> {
+    crate::sys::process::set_page_merging(true)
+}
+
 /// Returns the test's random seed, and prints it so that a failure can be reproduced.
 ///
 /// # Panics

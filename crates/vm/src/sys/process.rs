@@ -134,6 +134,14 @@ pub(crate) fn ignore_children() {
     assert_ne!(before, libc::SIG_ERR, "SIGCHLD can be ignored");
 }
 
+/// Sets whether the kernel may merge equal pages (KSM) of this process and of its later children.
+pub(crate) fn set_page_merging(is_allowed: bool) -> io::Result<()> {
+    let unused: libc::c_ulong = 0;
+    // SAFETY: the call takes only integers, and changes the content of no page.
+    let result = unsafe { libc::prctl(libc::PR_SET_MEMORY_MERGE, libc::c_ulong::from(is_allowed), unused, unused, unused) };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
 /// Makes SIGSEGV and SIGBUS kill this process immediately. The standard library's stack overflow handler makes system calls
 /// that a worker may not make.
 pub(crate) fn reset_fault_handlers() {

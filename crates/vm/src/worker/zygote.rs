@@ -81,6 +81,16 @@ fn raise_oom_score() {
     }
 }
 
+/// Opts out of KSM, which a service manager may have enabled for the node. It would merge pages of different tenants, and replace a
+/// page that a guest has zeroed with the zero page, which a freeze takes for unchanged.
+fn forbid_page_merging() -> io::Result<()> {
+    match process::set_page_merging(false) {
+        // The kernel has no KSM, or is older than 6.4, where a process does not inherit it.
+        Err(error) if error.raw_os_error() == Some(libc::EINVAL) => Ok(()),
+        result => result,
+    }
+}
+
 fn failed(step: &'static str) -> impl Fn(rustix::io::Errno) -> Failed {
     move |error| (step, error.into())
 }
@@ -120,6 +130,7 @@ impl<'a> Zygote<'a> {
         epoll::add(&events, channel, epoll::EventData::new_u64(CHANNEL), epoll::EventFlags::IN).map_err(failed("epoll_ctl"))?;
         let exits = process::child_exit_signalfd().map_err(|error| ("signalfd", error))?;
         epoll::add(&events, &exits, epoll::EventData::new_u64(EXITS), epoll::EventFlags::IN).map_err(failed("epoll_ctl"))?;
+        forbid_page_merging().map_err(|error| ("PR_SET_MEMORY_MERGE", error))?;
         process::check_close_range().map_err(|error| ("close_range", error))?;
         let proc = apply::confine_zygote(&jail)?;
         confine_thread(&jail, &filters.zygote).map_err(|error| ("installing the seccomp filter", error))?;

@@ -250,6 +250,31 @@ fn killed_zygote_kills_its_workers_and_is_restarted() {
     }
 }
 
+#[test]
+fn workers_do_not_inherit_ksm() {
+    let has_mergeable_memory = |process: &str| {
+        let maps = std::fs::read_to_string(format!("/proc/{process}/smaps")).unwrap();
+        maps.lines().filter(|line| line.starts_with("VmFlags:")).any(|line| line.split(' ').any(|flag| flag == "mg"))
+    };
+    if vm::harness::allow_page_merging().is_err() {
+        println!("SKIPPED: KSM for a whole process: this kernel has it not");
+        return;
+    }
+    if !rustix::process::geteuid().is_root() {
+        println!("SKIPPED: the mappings of workers: this user is not root");
+        return;
+    }
+    assert!(has_mergeable_memory("self"));
+
+    let pool = pool();
+    let _children = fork(&pool, &image(&pool, class(64, 1), 100), 1);
+    let zygote = zygote_of(&pool).as_raw_nonzero();
+    let workers = std::fs::read_to_string(format!("/proc/{zygote}/task/{zygote}/children")).unwrap();
+
+    // The parent's worker may be exiting, so only the newest is sure to exist.
+    assert!(!has_mergeable_memory(workers.split_whitespace().last().unwrap()));
+}
+
 /// This test process has one pool, and so one child: the zygote.
 pub(crate) fn zygote_of(_pool: &Pool) -> Pid {
     let tasks = std::fs::read_dir("/proc/self/task").unwrap();
