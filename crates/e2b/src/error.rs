@@ -36,11 +36,13 @@ pub(crate) struct Refusal {
     pub(crate) message: String,
     /// ID and port of the sandbox that could not be reached.
     pub(crate) of: Option<(String, u16)>,
+    /// Whether the request has changed nothing, and may succeed a moment later.
+    pub(crate) should_retry: bool,
 }
 
 impl Refusal {
     pub(crate) fn new(status: StatusCode, message: impl Display) -> Self {
-        Self { status, message: message.to_string(), of: None }
+        Self { status, message: message.to_string(), of: None, should_retry: false }
     }
 
     /// Translates an error of farfork's API. All server errors become 500, which SDKs do not retry.
@@ -69,7 +71,7 @@ impl Refusal {
     /// matches on both to decide whether to wait for capacity.
     pub(crate) fn full(cause: impl Display) -> Self {
         let message = format!("the cluster has reached its maximum number of concurrent sandboxes: {cause}");
-        Self::new(StatusCode::TOO_MANY_REQUESTS, message)
+        Self { should_retry: true, ..Self::new(StatusCode::TOO_MANY_REQUESTS, message) }
     }
 
     /// Translates the error of a sandbox that could not be started or resumed.
@@ -114,7 +116,13 @@ impl IntoResponse for Refusal {
         if self.status == StatusCode::INTERNAL_SERVER_ERROR {
             tracing::warn!(message = self.message, "request from an E2B SDK failed");
         }
-        (self.status, [("should-retry", "false")], Json(self.body())).into_response()
+
+        // The header overrides an SDK's own choice.
+        let body = Json(self.body());
+        if self.should_retry {
+            return (self.status, [("should-retry", "true"), ("retry-after", "1")], body).into_response();
+        }
+        (self.status, [("should-retry", "false")], body).into_response()
     }
 }
 
@@ -226,5 +234,15 @@ mod tests {
             assert!(refusal.message.contains("maximum number of concurrent") && refusal.message.contains("node-1 is full"));
         }
         assert_eq!(Refusal::of_start(ClusterError::ImageLost.into()).status, StatusCode::FAILED_DEPENDENCY);
+    }
+
+    #[test]
+    fn sdks_are_told_to_retry_only_if_there_is_no_room() {
+        let full = Refusal::full("node-1 is full").into_response();
+        assert_eq!(full.headers()["should-retry"], "true");
+        assert_eq!(full.headers()["retry-after"], "1");
+
+        let failed = Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, "the outcome is unknown").into_response();
+        assert_eq!(failed.headers()["should-retry"], "false");
     }
 }
