@@ -53,6 +53,10 @@ pub enum HostError {
     NoPortableCpu(#[from] NoPortableCpu),
     #[error("no image with CPU {0} is loaded on this host")]
     UnknownCpu(Digest),
+    #[error(
+        "this host gives shared memory huge pages (shmem_enabled), so that a branch could allocate its machine's whole RAM"
+    )]
+    HugeSharedPages,
 }
 
 impl HostError {
@@ -72,6 +76,9 @@ impl HostError {
             Self::SoftVcpus { .. } => "use at most 8 vCPUs, or a node with KVM",
             Self::NoPortableCpu(error) => error.remedy(),
             Self::UnknownCpu(_) => "load the image again",
+            Self::HugeSharedPages => {
+                "as root, write `advise` to /sys/kernel/mm/transparent_hugepage/shmem_enabled, and to any hugepages-*/shmem_enabled beside it that says `always` or `within_size`"
+            }
         }
     }
 }

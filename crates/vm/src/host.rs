@@ -12,8 +12,11 @@ use crate::cpu::given::Asked;
 use crate::cpu::{Backend, Given, GuestCpu, Maker};
 pub use crate::facts::{EMULATES_RING_0, HostError, available_memory, memory_limit, total_memory};
 use crate::facts::{HostFacts, classify};
+use crate::memfd;
 pub use crate::sys::process::trim_heap;
 use crate::sys::uffd::{Factory, Mode};
+
+const HUGE_PAGE_BYTES: u64 = 2 << 20;
 
 /// Whether this host's processor lets the software CPU provide x86-64-v3.
 #[must_use]
@@ -48,6 +51,11 @@ impl Host {
     /// # Errors
     /// If a device is missing or inaccessible, or KVM lacks a required capability.
     pub fn open_for(backend: Backend) -> Result<Self, HostError> {
+        // If the probe fails, so does the first machine, which then names the cause.
+        if let Ok(probe) = memfd::create("farfork-probe", HUGE_PAGE_BYTES) {
+            check_small_pages(&probe)?;
+        }
+
         let (maker, facts, given) = Maker::open(backend)?;
         let pagemap = File::open("/proc/self/pagemap").map_err(|error| classify("/proc/self/pagemap", error))?;
         // KVM accesses guest memory in kernel mode. A container's seccomp filter may refuse the system call.
@@ -276,9 +284,26 @@ impl Host {
     }
 }
 
+/// Refuses a host that gives memfds huge pages. Layers are filled with `pwrite`, for which a process cannot turn those off, so a
+/// freeze after scattered writes would allocate its machine's whole RAM.
+fn check_small_pages(probe: &File) -> Result<(), HostError> {
+    if memfd::allocates_huge_pages(probe).unwrap_or(false) { Err(HostError::HugeSharedPages) } else { Ok(()) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_host_with_huge_pages_for_shared_memory_is_refused() {
+        let probe = memfd::create("test", HUGE_PAGE_BYTES).unwrap();
+        check_small_pages(&probe).unwrap();
+
+        // This is what the first write leaves on such a host.
+        rustix::fs::fallocate(&probe, rustix::fs::FallocateFlags::empty(), 0, HUGE_PAGE_BYTES).unwrap();
+        let error = check_small_pages(&probe).unwrap_err();
+        assert!(error.remedy().contains("/sys/kernel/mm/transparent_hugepage/shmem_enabled"), "{error}");
+    }
 
     #[test]
     fn a_twin_with_older_microcode_refuses_a_guest_that_saw_an_immunity() {

@@ -27,6 +27,12 @@ pub(crate) fn create(name: &str, bytes: u64) -> io::Result<File> {
     Ok(File::from(memfd))
 }
 
+/// Returns whether a write of one byte to an empty memfd allocates a huge page. The file must be large enough for one.
+pub(crate) fn allocates_huge_pages(memfd: &File) -> io::Result<bool> {
+    std::os::unix::fs::FileExt::write_all_at(memfd, &[1], 0)?;
+    Ok(stored_bytes(memfd)? > types::PAGE_SIZE)
+}
+
 /// Creates the memory for a machine that boots (a first parent): a zero-filled memfd for each region.
 pub(crate) fn first_memory(class: Class) -> io::Result<Vec<File>> {
     class.regions().into_iter().map(|(_, bytes)| create("farfork-parent", bytes)).collect()
