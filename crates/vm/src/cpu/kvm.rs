@@ -15,7 +15,7 @@ pub(super) const TSC_DEADLINE: u32 = 1 << 24;
 /// Memory type range registers, which KVM supports but does not list: variable ranges, fixed ranges, default type.
 const MTRRS: [std::ops::RangeInclusive<u32>; 5] = [0x200..=0x20F, 0x250..=0x250, 0x258..=0x259, 0x268..=0x26F, 0x2FF..=0x2FF];
 
-const MSR_IA32_TSC: u32 = 0x10;
+pub(super) const MSR_IA32_TSC: u32 = 0x10;
 const MSR_IA32_TSC_DEADLINE: u32 = 0x6E0;
 /// Capability MSRs, for which KVM accepts only what the host supports: IA32_PERF_CAPABILITIES and the VMX MSRs.
 const CAPABILITY_MSRS: [std::ops::RangeInclusive<u32>; 2] = [0x345..=0x345, 0x480..=0x493];

@@ -219,6 +219,14 @@ impl Vcpu {
         }
     }
 
+    /// Restarts the TSC at 0. KVM keeps the offset that it has computed for the host's rate, so at a lower rate the count would
+    /// be negative. The software CPU has only one rate.
+    pub(crate) fn restart_tsc(&mut self) -> Result<(), CallError> {
+        let Self::Kvm(vcpu) = self else { return Ok(()) };
+        let zero = kvm_bindings::kvm_msr_entry { index: super::kvm::MSR_IA32_TSC, ..Default::default() };
+        vcpu.set_msrs(&Msrs::from_entries(&[zero]).expect("one entry")).map(drop).map_err(failed("KVM_SET_MSRS"))
+    }
+
     /// Notifies the guest kernel that it was paused, so that its watchdogs do not fire.
     pub(crate) fn notify_paused(&mut self) -> Result<(), CallError> {
         match self {

@@ -93,6 +93,14 @@ impl Frame {
             kickers.push(vcpu.kicker().map_err(os_step("mapping the run page"))?);
             vcpus.push(Arc::new(Mutex::new(vcpu)));
         }
+
+        // KVM keeps vCPUs in step only if their TSCs are written one after another, with no new vCPU at the host's rate between.
+        if class.cpu() != CpuModel::Host {
+            for vcpu in &vcpus {
+                vcpu.lock().restart_tsc()?;
+            }
+        }
+
         let monitor = Arc::new(Monitor::new(kickers, observer));
         let core = Core { vcpus, vm, bus, cpu };
         core.synchronize_time();

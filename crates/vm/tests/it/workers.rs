@@ -55,6 +55,17 @@ pub(crate) fn who(child: &Jailed) -> MachineId {
     MachineId::from_uuid(uuid::Uuid::from_slice(&bytes).unwrap())
 }
 
+/// On KVM, the portable CPU's TSC is slower than the host's, for which KVM has computed its offset.
+#[test]
+fn the_tsc_of_a_portable_cpu_starts_near_zero() {
+    let pool = pool();
+    let cpu = pool.host().portable().unwrap_or(vm::class::CpuModel::Host);
+    let machine = pool.boot_probe(class(2, 2).with_cpu(cpu), new_id()).unwrap();
+
+    let [tsc, ..] = machine.call(0, Command::Clock).unwrap();
+    assert!(tsc < 1 << 63, "{tsc:#x}");
+}
+
 /// The shell is built less than a second after the parent boots, so the image's TSC is close to the shell's own.
 #[test]
 fn child_clocks_continue_from_the_image() {
