@@ -22,7 +22,7 @@ use crate::nat::{Nat, NatError};
 use crate::policy::{BY_NAME, LOOPBACK_ALIAS, LOOPBACK_NAME, PROXIED, Policy, Route};
 use crate::proxy::{HttpProxy, Target};
 use crate::rules::{Interception, Lists, Rules, host_pattern, matches_host};
-use crate::upstream;
+use crate::upstream::{self, Resolver};
 
 /// Maximum number of concurrent DNS queries per guest. Further queries are dropped, and the guest retries.
 const QUERIES_MAX: usize = 64;
@@ -62,6 +62,7 @@ pub struct GuestStream {
 /// Applies the policy to guests, and resolves their names.
 pub struct Gateway {
     policy: Policy,
+    resolver: Resolver,
     /// The nftables rules, if guests have taps. They mirror the lists in `guests`.
     pub(crate) nat: Option<Nat>,
     pub(crate) proxy: Option<HttpProxy>,
@@ -87,7 +88,16 @@ struct Guest {
 
 impl Gateway {
     pub(crate) fn new(policy: Policy, nat: Option<Nat>, proxy: Option<HttpProxy>) -> Arc<Self> {
-        Arc::new(Self { policy, nat, proxy, guests: Mutex::default(), claims: OnceLock::new(), secrets: OnceLock::new() })
+        let resolver = Resolver::new(policy.settings.name_servers.clone());
+        Arc::new(Self {
+            policy,
+            resolver,
+            nat,
+            proxy,
+            guests: Mutex::default(),
+            claims: OnceLock::new(),
+            secrets: OnceLock::new(),
+        })
     }
 
     /// Returns guests' connections to port 80 of their name server, on the first call.
@@ -149,7 +159,7 @@ impl Gateway {
         let lists = self.lists(guest).ok_or_else(denied)?;
         let addresses = match self.is_loopback_name(host) {
             true => vec![Ipv4Addr::LOCALHOST],
-            false => upstream::look_up(&self.policy.settings.name_servers, host).await,
+            false => self.resolver.look_up(host).await,
         };
 
         let name = self.name_for_proxy(&lists, host);
@@ -311,38 +321,97 @@ impl Gateway {
         let query = Query::parse(message)?;
         let guest = self.guest(id)?;
         let lists = Arc::clone(&guest.lists.lock());
-        if !lists.rules.may_look_up(&query.name) {
-            return Some(query.empty_response(dns::REFUSED));
-        }
 
         let is_for_address = matches!(query.kind, dns::A | dns::AAAA | dns::HTTPS);
-        if is_for_address && self.is_intercepted(&lists, &query.name) {
+        if is_for_address && lists.rules.may_look_up(&query.name) && self.is_intercepted(&lists, &query.name) {
             return Some(guest.placeholder_response(&query, PROXIED));
         }
 
-        let response = match self.is_loopback_name(&query.name) {
-            true => query.address_response([LOOPBACK_ALIAS]),
-            false => upstream::resolve(&self.policy.settings.name_servers, &query, is_tcp).await,
-        };
-        if is_for_address && self.goes_by_name(&lists, &query.name, &response) {
-            return Some(guest.placeholder_response(&query, BY_NAME));
-        }
-
-        let addresses = upstream::addresses(&response);
-        guest.add_names(&query.name, &addresses);
-        if lists.rules.allows_name(&query.name) {
-            // One at a time, so that guests cannot starve forks or exhaust threads while nftables is busy.
-            let _turn = match &self.nat {
-                Some(nat) => Some(nat.learning.lock().await),
-                None => None,
-            };
-            let gateway = Arc::clone(self);
-            let learning = tokio::task::spawn_blocking(move || gateway.learn(id, &guest, &query.name, &addresses));
-            if let Err(error) = learning.await.ok()? {
-                tracing::warn!(guest = ?id, %error, "opening the addresses of an allowed name failed");
+        let (found, mut response) = self.search(&lists, &query, is_tcp).await;
+        if is_for_address && self.goes_by_name(&lists, &found.name, &response) {
+            response = guest.placeholder_response(&found, BY_NAME);
+        } else {
+            let addresses = upstream::addresses(&response);
+            guest.add_names(&found.name, &addresses);
+            if let Some(name) = listed_name(&lists.rules, &query.name, &found.name) {
+                self.open_addresses(id, guest, name.to_owned(), addresses).await?;
             }
         }
-        Some(response)
+
+        if found == query {
+            return Some(response);
+        }
+        Some(query.alias_response(&found, &response, is_tcp).unwrap_or_else(|| query.empty_response(dns::SERVFAIL)))
+    }
+
+    /// Resolves a name with the host's search list, and returns the query that has found it, with its response. Guests have no
+    /// search list of their own, so it is always that of the node on which they run.
+    async fn search(&self, lists: &Lists, query: &Query, is_tcp: bool) -> (Query, Vec<u8>) {
+        if !is_single_label(&query.name) {
+            let response = self.resolve_as_given(lists, query, is_tcp).await;
+            let is_unknown = upstream::code_of(&response) == dns::NXDOMAIN && self.name_for_proxy(lists, &query.name).is_none();
+            let found =
+                if is_unknown && query.kind != dns::PTR { self.search_domains(lists, query, is_tcp).await } else { None };
+            return found.unwrap_or_else(|| (query.clone(), response));
+        }
+
+        match self.search_domains(lists, query, is_tcp).await {
+            Some(found) => found,
+            None => (query.clone(), self.resolve_as_given(lists, query, is_tcp).await),
+        }
+    }
+
+    /// Tries a name in the host's search domains. The first in which it has records wins, or else the first in which it exists.
+    async fn search_domains(&self, lists: &Lists, query: &Query, is_tcp: bool) -> Option<(Query, Vec<u8>)> {
+        let mut without_records = None;
+        for domain in self.resolver.search_domains() {
+            let Some(full) = query.within(&domain) else { continue };
+            if !lists.rules.may_look_up(&full.name) && listed_name(&lists.rules, &query.name, &full.name).is_none() {
+                continue;
+            }
+
+            let response = self.resolver.resolve(&full, is_tcp).await;
+            if upstream::has_records(&response) {
+                return Some((full, response));
+            }
+            if without_records.is_none() && !upstream::is_failure(&response) {
+                without_records = Some((full, response));
+            }
+        }
+        without_records
+    }
+
+    async fn resolve_as_given(&self, lists: &Lists, query: &Query, is_tcp: bool) -> Vec<u8> {
+        if !lists.rules.may_look_up(&query.name) {
+            // musl ignores REFUSED, and waits for its timeout. Without an SOA record, no resolver caches this response.
+            query.empty_response(dns::NXDOMAIN)
+        } else if self.is_loopback_name(&query.name) {
+            query.address_response([LOOPBACK_ALIAS])
+        } else {
+            self.resolver.resolve(query, is_tcp).await
+        }
+    }
+
+    /// Lets a guest reach the addresses of a name on its allow list. Returns `None` after a panic.
+    async fn open_addresses(
+        self: &Arc<Self>,
+        id: GuestId,
+        guest: Arc<Guest>,
+        name: String,
+        addresses: Vec<Ipv4Addr>,
+    ) -> Option<()> {
+        // One at a time, so that guests cannot starve forks or exhaust threads while nftables is busy.
+        let _turn = match &self.nat {
+            Some(nat) => Some(nat.learning.lock().await),
+            None => None,
+        };
+
+        let gateway = Arc::clone(self);
+        let learning = tokio::task::spawn_blocking(move || gateway.learn(id, &guest, &name, &addresses));
+        if let Err(error) = learning.await.ok()? {
+            tracing::warn!(guest = ?id, %error, "opening the addresses of an allowed name failed");
+        }
+        Some(())
     }
 
     fn is_intercepted(&self, lists: &Lists, name: &str) -> bool {
@@ -391,6 +460,16 @@ impl Guest {
     }
 }
 
+/// Returns the name by which an allow list covers a lookup: the one that was found, or the single label that was asked for. A name
+/// with dots stands only for itself, so that a wildcard in a search domain opens nothing.
+fn listed_name<'a>(rules: &Rules, asked: &'a str, found: &'a str) -> Option<&'a str> {
+    if rules.allows_name(found) { Some(found) } else { (is_single_label(asked) && rules.allows_name(asked)).then_some(asked) }
+}
+
+fn is_single_label(name: &str) -> bool {
+    !name.is_empty() && !name.contains('.')
+}
+
 fn denied() -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, "the network rules of the machine or its node do not allow this host")
 }
@@ -437,6 +516,65 @@ mod tests {
         for (index, to) in resolved.into_iter().enumerate() {
             assert_eq!(gateway.route(GUEST, Protocol::Tcp, to), Route::Internet(to));
             assert_eq!(gateway.target_of(GUEST, to), Some(Target::Name(format!("h{index}.test"), 443)));
+        }
+    }
+
+    /// Starts a DNS server on the loopback interface that knows only these names, for a host with two search domains.
+    async fn gateway_with_search_list(known: &'static [(&'static str, u8)]) -> Arc<Gateway> {
+        let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let settings = PolicySettings { name_servers: vec![socket.local_addr().unwrap()], ..PolicySettings::default() };
+        tokio::spawn(async move {
+            let mut bytes = [0; 512];
+            while let Ok((len, from)) = socket.recv_from(&mut bytes).await {
+                let query = Query::parse(&bytes[..len]).unwrap();
+                let response = match known.iter().find(|(name, _)| *name == query.name) {
+                    Some((_, last)) => query.address_response([Ipv4Addr::new(203, 0, 113, *last)]),
+                    None => query.empty_response(dns::NXDOMAIN),
+                };
+                socket.send_to(&response, from).await.unwrap();
+            }
+        });
+
+        let mut gateway = Gateway::new(Policy { settings, taps: None }, None, None);
+        Arc::get_mut(&mut gateway).unwrap().resolver.read_config = || "search lab.test corp.test.\n".to_owned();
+        gateway
+    }
+
+    #[tokio::test]
+    async fn names_are_found_in_the_search_domains_of_the_host_within_the_allow_list() {
+        let known = &[("db.corp.test", 1), ("db", 2), ("a.test", 3), ("a.test.lab.test", 4), ("web.ns.lab.test", 5)];
+        let gateway = gateway_with_search_list(known).await;
+
+        for (allowed, name, expected) in [
+            ("0.0.0.0/0", "db", Some(1)),
+            ("0.0.0.0/0", "a.test", Some(3)),
+            ("0.0.0.0/0", "web.ns", Some(5)),
+            ("0.0.0.0/0", "missing", None),
+            ("db", "db", Some(1)),
+            ("db.corp.test", "db", Some(1)),
+            ("*.corp.test", "db", Some(1)),
+            ("a.test", "a.test", Some(3)),
+            ("a.test", "db", None),
+            ("web.ns", "web.ns", None),
+        ] {
+            let lists = api::wire::Egress::of_lists(vec![allowed.to_owned()], Vec::new()).unwrap();
+            gateway.add(GUEST, &Rules::of(&lists).unwrap()).unwrap();
+            let mut query = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0".to_vec();
+            for label in name.split('.') {
+                query.push(u8::try_from(label.len()).unwrap());
+                query.extend_from_slice(label.as_bytes());
+            }
+            query.extend_from_slice(b"\0\0\x01\0\x01");
+
+            let response = gateway.answer(GUEST, &query, false).await.unwrap();
+            assert_eq!(Query::parse(&response).unwrap().name, name);
+            let Some(last) = expected else {
+                assert_eq!(upstream::code_of(&response), dns::NXDOMAIN, "{name} with {allowed}");
+                continue;
+            };
+            let address = Ipv4Addr::new(203, 0, 113, last);
+            assert_eq!(upstream::addresses(&response), [address], "{name} with {allowed}");
+            assert!(gateway.lists(GUEST).unwrap().allows(address), "{name} with {allowed}");
         }
     }
 

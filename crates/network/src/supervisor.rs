@@ -274,7 +274,8 @@ impl Supervisor {
         let generation = state.generation;
         let is_open = |link: &&mut RoutedLink| link.settings.exit == Exit::Sockets && link.flows.len() < flows_max && has_room;
         let (Some(link), Some(gateway)) = (state.links.get_mut(&id.link).filter(is_open), &self.gateway) else {
-            return state.send(ToRouter::Refused(id, Refusal::Denied), Arc::default());
+            // A lack of room passes, so it must not make a name look unknown.
+            return state.send(ToRouter::Refused(id, Refusal::Refused), Arc::default());
         };
 
         // This is decided under the lock, so that a change of the rules either applies to the flow or finds it.

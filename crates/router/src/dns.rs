@@ -13,8 +13,11 @@ pub const HEADER_BYTES: usize = 12;
 const LABEL_BYTES_MAX: usize = 63;
 const NAME_BYTES_MAX: usize = 255;
 const DATAGRAM_BYTES_MAX: usize = 512;
+const STREAM_BYTES_MAX: usize = 65_535;
 /// Size of a record with an IPv4 address, whose name points to that of the question.
 const ADDRESS_RECORD_BYTES: usize = 16;
+/// The flag TC, in the third byte of a header.
+const TRUNCATED: u8 = 2;
 /// The record type of an IPv4 address.
 pub const A: u16 = 1;
 /// The record type of a reverse lookup.
@@ -33,7 +36,7 @@ pub const SERVFAIL: u8 = 2;
 pub const NXDOMAIN: u8 = 3;
 /// The response code for an unsupported query.
 pub const NOTIMP: u8 = 4;
-/// The response code for a query that a policy forbids.
+/// The response code of a server that does not serve its client.
 pub const REFUSED: u8 = 5;
 
 /// Time for which a guest may cache the records that are built here, in seconds.
@@ -98,11 +101,70 @@ impl Query {
         self.response(code, Vec::new())
     }
 
-    /// Returns the response for a name that has only these addresses. It has as many as fit into a datagram.
+    /// Returns the response for a name that has only these addresses. If they do not all fit into a datagram, it has the first
+    /// ones, and is marked as truncated.
     #[must_use]
     pub fn address_response(&self, addresses: impl IntoIterator<Item = Ipv4Addr>) -> Vec<u8> {
-        let count = if self.kind == A { (DATAGRAM_BYTES_MAX - self.message.len()) / ADDRESS_RECORD_BYTES } else { 0 };
-        self.response(NOERROR, addresses.into_iter().take(count).map(|address| RData::A(address.into())).collect())
+        self.address_response_over(addresses, false)
+    }
+
+    /// Like [`Self::address_response`], for a query that may have come over TCP, which has room for about 4,000 addresses.
+    #[must_use]
+    pub fn address_response_over(&self, addresses: impl IntoIterator<Item = Ipv4Addr>, is_tcp: bool) -> Vec<u8> {
+        if self.kind != A {
+            return self.empty_response(NOERROR);
+        }
+
+        let bytes_max = if is_tcp { STREAM_BYTES_MAX } else { DATAGRAM_BYTES_MAX };
+        let count = (bytes_max - self.message.len()) / ADDRESS_RECORD_BYTES;
+        let mut addresses = addresses.into_iter();
+        let records = addresses.by_ref().take(count).map(|address| RData::A(address.into())).collect();
+
+        let mut response = self.response(NOERROR, records);
+        if !is_tcp && addresses.next().is_some() {
+            response[2] |= TRUNCATED;
+        }
+        response
+    }
+
+    /// Returns the same query for this name within a search domain, unless DNS cannot express that name.
+    #[must_use]
+    pub fn within(&self, domain: &str) -> Option<Self> {
+        // The question ends with the root's empty label, the type and the class.
+        let (start, end) = self.message.split_at(self.message.len() - 5);
+        let mut message = start.to_vec();
+        for label in domain.split('.') {
+            message.push(u8::try_from(label.len()).ok().filter(|len| *len > 0)?);
+            message.extend_from_slice(label.as_bytes());
+        }
+        message.extend_from_slice(end);
+        Self::parse(&message)
+    }
+
+    /// Returns the response that makes this name an alias of another, given the response for that one. Returns `None` if that is
+    /// malformed.
+    #[must_use]
+    pub fn alias_response(&self, target: &Self, of_target: &[u8], is_tcp: bool) -> Option<Vec<u8>> {
+        let of_target = Packet::parse(of_target).ok()?;
+        let target_name = Packet::parse(&target.message).ok()?.questions.pop()?.qname;
+        let alias = self.response(NOERROR, vec![RData::CNAME(rdata::CNAME(target_name))]);
+
+        let mut response = Packet::parse(&alias).ok()?;
+        let mut is_truncated = of_target.has_flags(PacketFlag::TRUNCATION);
+        response.answers.extend(of_target.answers);
+
+        let bytes_max = if is_tcp { STREAM_BYTES_MAX } else { DATAGRAM_BYTES_MAX };
+        let mut bytes = response.build_bytes_vec_compressed().ok()?;
+        while bytes.len() > bytes_max {
+            response.answers.truncate(response.answers.len() * 3 / 4);
+            is_truncated = true;
+            bytes = response.build_bytes_vec_compressed().ok()?;
+        }
+
+        if is_truncated {
+            bytes[2] |= TRUNCATED;
+        }
+        Some(bytes)
     }
 
     /// Returns the address of a reverse lookup.
@@ -174,5 +236,22 @@ mod tests {
         let query = Query::parse(&query(b"\x01a\0", A)).unwrap();
         let response = query.address_response((0..1000).map(Ipv4Addr::from_bits));
         assert_eq!((response.len(), response[7]), (19 + 30 * 16, 30));
+        assert_ne!(response[2] & TRUNCATED, 0);
+        assert_eq!(query.address_response((0..30).map(Ipv4Addr::from_bits))[2] & TRUNCATED, 0);
+    }
+
+    #[test]
+    fn alias_response_is_truncated_if_the_alias_makes_it_too_long() {
+        let short = Query::parse(&query(b"\x02db\0", A)).unwrap();
+        let full = short.within("corp.test").unwrap();
+        assert_eq!(full.message, query(b"\x02db\x04corp\x04test\0", A));
+        let of_full = full.address_response((0..30).map(Ipv4Addr::from_bits));
+
+        let datagram = short.alias_response(&full, &of_full, false).unwrap();
+        assert!(datagram.len() <= DATAGRAM_BYTES_MAX && datagram[2] & TRUNCATED != 0);
+
+        let whole = short.alias_response(&full, &of_full, true).unwrap();
+        assert_eq!(whole[HEADER_BYTES..short.message.len()], short.message[HEADER_BYTES..]);
+        assert_eq!((whole[2] & TRUNCATED, whole[7]), (0, 31));
     }
 }

@@ -264,10 +264,10 @@ impl<S: Socket> Link<S> {
             (Refusal::Unreachable, _) => self.send_unreachable(Icmpv4DstUnreachable::HostUnreachable, packet),
             (_, Protocol::Tcp) => shared.stack.refuse(packet.as_ref(), &mut self.output),
             (Refusal::Refused, _) => self.send_unreachable(Icmpv4DstUnreachable::PortUnreachable, packet),
-            // Resolvers ignore ICMP errors, and would wait for their timeout.
+            // Resolvers ignore ICMP errors, and musl also the code REFUSED. They would wait for their timeout.
             (Refusal::Denied, Protocol::Udp) if key.destination.port() == dns::PORT => {
                 if let Some(query) = Query::parse(packets::datagram_of(packet)) {
-                    self.send_datagram(key, &query.empty_response(dns::REFUSED));
+                    self.send_datagram(key, &query.empty_response(dns::NXDOMAIN));
                 }
             }
             (Refusal::Denied, _) => self.send_unreachable(Icmpv4DstUnreachable::CommProhibited, packet),

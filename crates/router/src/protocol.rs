@@ -95,9 +95,9 @@ pub struct Attachment {
 /// The reason why a flow has no socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// The policy or a limit forbids the flow.
+    /// The policy forbids the flow.
     Denied,
-    /// The destination has refused it.
+    /// The destination has refused it, or the node has no room for it.
     Refused,
     /// There is no route to the destination.
     Unreachable,

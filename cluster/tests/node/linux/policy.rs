@@ -26,7 +26,7 @@ const LOOPBACK_NAME: &str = "host.farfork.internal";
 /// The only port that is opened at [`HOST`] and on the loopback.
 const OPENED_PORT: u16 = 8;
 /// The response code of a DNS query that the policy forbids.
-const REFUSED: &str = "5";
+const NXDOMAIN: &str = "3";
 
 struct Case {
     host: &'static str,
@@ -187,7 +187,7 @@ fn assert_deny_all_resolves_only_allowed_names(world: &World) {
     for server in [PUBLIC, "169.254.0.53"] {
         let responses =
             ["good.test", "bad.test", "a.good.test"].map(|name| guest.value(&format!("query('{server}', '{name}')")));
-        assert_eq!(responses, [NAMED, REFUSED, REFUSED], "{server}");
+        assert_eq!(responses, [NAMED, NXDOMAIN, NXDOMAIN], "{server}");
     }
     guest.kill();
 }

@@ -70,7 +70,7 @@ fn denied_datagrams_are_refused_at_once() {
         only(packets(&mut rig))
     };
     assert_eq!(unreachable_code(&deny(7)), 13);
-    assert_eq!(deny(dns::PORT)[PAYLOAD + 8 + 3] & 15, dns::REFUSED);
+    assert_eq!(deny(dns::PORT)[PAYLOAD + 8 + 3] & 15, dns::NXDOMAIN);
 }
 
 #[test]
