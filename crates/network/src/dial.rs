@@ -93,7 +93,7 @@ fn name_server(gateway: Arc<Gateway>, guest: GuestId) -> io::Result<Dialed> {
 }
 
 /// Creates a connection to the node itself, and passes the node's end to `serve`.
-fn stream_pair<F: Future<Output = ()> + Send + 'static>(serve: impl FnOnce(UnixStream) -> F) -> io::Result<Dialed> {
+pub(crate) fn stream_pair<F: Future<Output = ()> + Send + 'static>(serve: impl FnOnce(UnixStream) -> F) -> io::Result<Dialed> {
     let (own, routers) = UnixStream::pair()?;
     Ok(Dialed { socket: routers.into_std()?.into(), service: Some(Box::pin(serve(own))) })
 }

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use router::dns::{NXDOMAIN, Query};
 use tokio::net::{UdpSocket, UnixDatagram};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -64,10 +65,33 @@ pub(crate) async fn serve_flow(gateway: &Arc<Gateway>, guest: GuestId, socket: &
 }
 
 /// Serves the queries of one connection.
-pub(crate) async fn serve_stream(gateway: Arc<Gateway>, guest: GuestId, mut stream: impl Stream) {
-    let Some(_slot) = gateway.query_slot(guest) else { return };
+pub(crate) async fn serve_stream(gateway: Arc<Gateway>, guest: GuestId, stream: impl Stream) {
+    serve_member_stream(Some((gateway, guest)), no_members, stream).await;
+}
+
+fn no_members(_: &Query) -> Option<Vec<u8>> {
+    None
+}
+
+/// Serves the queries of one connection, first from the names of `members`. Without a way out, all other names are unknown.
+pub(crate) async fn serve_member_stream(
+    way_out: Option<(Arc<Gateway>, GuestId)>,
+    members: impl Fn(&Query) -> Option<Vec<u8>> + Send + Sync,
+    mut stream: impl Stream,
+) {
+    let slot = way_out.as_ref().map(|(gateway, guest)| gateway.query_slot(*guest));
+    if matches!(slot, Some(None)) {
+        return;
+    }
+
     let serving = async {
-        while let Some(response) = gateway.answer(guest, &upstream::read(&mut stream).await?, true).await {
+        while let Some(query) = Query::parse(&upstream::read(&mut stream).await?) {
+            let response = match (members(&query), &way_out) {
+                (Some(response), _) => Some(response),
+                (None, Some((gateway, guest))) => gateway.answer(*guest, &query.message, true).await,
+                (None, None) => Some(query.empty_response(NXDOMAIN)),
+            };
+            let Some(response) = response else { break };
             upstream::write(&mut stream, &response).await?;
         }
         io::Result::Ok(())

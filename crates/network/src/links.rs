@@ -59,7 +59,8 @@ impl GuestNetwork {
             GuestSettings::Nat(range, policy) => {
                 let taps = Taps::open(*range, spare_taps_max, policy.opens_loopback())?;
                 let gateway = listeners::start_nat(range.range(), policy.clone())?;
-                Ok(Self { taps: Some(taps), gateway: Some(gateway), supervisor: Supervisor::new(None) })
+                let supervisor = Supervisor::new(Some(Arc::clone(&gateway)));
+                Ok(Self { taps: Some(taps), gateway: Some(gateway), supervisor })
             }
             GuestSettings::Router(policy, proxy) => {
                 let gateway = Gateway::new(Policy { settings: policy.clone(), taps: None }, None, proxy.clone());

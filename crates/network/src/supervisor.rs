@@ -11,14 +11,16 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
+use router::dns::Query;
 use router::protocol::{Attachment, Exit, FlowId, FlowKey, FromRouter, LinkId, LinkSettings, Protocol, Refusal, ToRouter};
-use router::{FLOWS_MAX, channel};
+use router::{FLOWS_MAX, Switch, channel};
 use rustix::net::{AddressFamily, Shutdown, SocketFlags, SocketType};
 use rustix::process::{Resource, getrlimit};
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::dial::dial;
+use crate::dial::{Dialed, dial, stream_pair};
+use crate::dns::serve_member_stream;
 use crate::error::NetworkError;
 use crate::gateway::Gateway;
 use crate::link::GuestId;
@@ -31,7 +33,7 @@ const RESTART_INTERVAL: Duration = Duration::from_millis(500);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Supervisor {
-    /// `None` if guests have taps, and the router only connects the members of private networks.
+    /// `None` if guests have taps without NAT.
     gateway: Option<Arc<Gateway>>,
     runtime: Handle,
     /// The limit on open files, which the router inherits.
@@ -48,6 +50,8 @@ struct State {
     /// The number of routers that have been started.
     generation: u64,
     links: HashMap<LinkId, RoutedLink>,
+    /// The members among `links`, for DNS queries over TCP. The router answers those over UDP.
+    members: Switch,
     next_link: u32,
     flow_count: usize,
     is_stopped: bool,
@@ -147,6 +151,7 @@ impl Supervisor {
             }
         };
         state.send(ToRouter::Attach(id, settings.clone()), Arc::clone(&descriptors));
+        state.members.add(id, &settings);
         state.links.insert(id, RoutedLink { settings, descriptors, flows: BTreeMap::new() });
         Ok((id, card))
     }
@@ -173,8 +178,11 @@ impl Supervisor {
     /// Replaces the private networks of a link, in this router and in those that follow it.
     pub(crate) fn set_networks(&self, id: LinkId, networks: Vec<Attachment>) {
         let mut state = self.state.lock();
-        let Some(link) = state.links.get_mut(&id) else { return };
+        let State { links, members, .. } = &mut *state;
+        let Some(link) = links.get_mut(&id) else { return };
+        members.remove(id, &link.settings);
         link.settings.networks.clone_from(&networks);
+        members.add(id, &link.settings);
 
         state.send(ToRouter::SetNetworks(id, networks), Arc::default());
         flush(state);
@@ -272,24 +280,48 @@ impl Supervisor {
         let has_room = state.flow_count + 2 * state.links.len() < self.descriptors_max / 4 * 3;
         let flows_max = FLOWS_MAX.min(self.descriptors_max / 3);
         let generation = state.generation;
-        let is_open = |link: &&mut RoutedLink| link.settings.exit == Exit::Sockets && link.flows.len() < flows_max && has_room;
-        let (Some(link), Some(gateway)) = (state.links.get_mut(&id.link).filter(is_open), &self.gateway) else {
+        let Some(link) = state.links.get_mut(&id.link).filter(|link| link.flows.len() < flows_max && has_room) else {
             // A lack of room passes, so it must not make a name look unknown.
             return state.send(ToRouter::Refused(id, Refusal::Refused), Arc::default());
         };
 
         // This is decided under the lock, so that a change of the rules either applies to the flow or finds it.
-        let route = gateway.route(GuestId::Routed(id.link), key.protocol, key.destination);
+        let route = match &self.gateway {
+            _ if link.settings.is_name_stream(key) => Route::NameServer,
+            Some(gateway) if link.settings.exit == Exit::Sockets => {
+                gateway.route(GuestId::Routed(id.link), key.protocol, key.destination)
+            }
+            _ => Route::Denied,
+        };
         if route == Route::Denied {
             return state.send(ToRouter::Refused(id, Refusal::Denied), Arc::default());
         }
 
-        let task = self.runtime.spawn(Arc::clone(self).serve_flow(Arc::clone(gateway), generation, id, key, route));
+        let member_exit = link.settings.is_name_stream(key).then_some(link.settings.exit);
+        let task = self.runtime.spawn(Arc::clone(self).serve_flow(generation, id, key, route, member_exit));
         link.flows.insert(id.serial, Flow { key, route, _task: AbortOnDropHandle::new(task) });
         state.flow_count += 1;
     }
 
-    async fn serve_flow(self: Arc<Self>, gateway: Arc<Gateway>, generation: u64, id: FlowId, key: FlowKey, route: Route) {
+    /// Creates a member's TCP connection to the node's DNS server.
+    fn dial_name_server(self: &Arc<Self>, link: LinkId, exit: Exit) -> Result<Dialed, Refusal> {
+        let guest = match exit {
+            Exit::None => None,
+            Exit::Sockets => Some(GuestId::Routed(link)),
+            Exit::Tap { guest, .. } => Some(GuestId::Tap(guest)),
+        };
+        let way_out = self.gateway.clone().zip(guest);
+
+        let this = Arc::clone(self);
+        let members = move |query: &Query| {
+            let state = this.state.lock();
+            state.members.resolve(&state.links.get(&link)?.settings, query, true)
+        };
+        stream_pair(|own| serve_member_stream(way_out, members, own)).map_err(|_| Refusal::Unreachable)
+    }
+
+    /// `member_exit` is the exit of the flow's link, if the flow is a member's TCP connection to the node's DNS server.
+    async fn serve_flow(self: Arc<Self>, generation: u64, id: FlowId, key: FlowKey, route: Route, member_exit: Option<Exit>) {
         let respond = |message: ToRouter, descriptors: Arc<[OwnedFd]>| {
             // The next router may use the same ID for another flow.
             let state = self.state.lock();
@@ -298,7 +330,12 @@ impl Supervisor {
             }
         };
 
-        let dialed = match dial(&gateway, GuestId::Routed(id.link), key, route).await {
+        let dialed = match (member_exit, &self.gateway) {
+            (Some(exit), _) => self.dial_name_server(id.link, exit),
+            (None, Some(gateway)) => dial(gateway, GuestId::Routed(id.link), key, route).await,
+            (None, None) => Err(Refusal::Denied),
+        };
+        let dialed = match dialed {
             Ok(dialed) => dialed,
             Err(refusal) => return respond(ToRouter::Refused(id, refusal), Arc::default()),
         };
@@ -316,6 +353,7 @@ impl Supervisor {
         let mut state = self.state.lock();
         let Some(link) = state.links.remove(&id) else { return };
         state.flow_count -= link.flows.len();
+        state.members.remove(id, &link.settings);
         drop(state);
 
         if let Some(gateway) = &self.gateway {
@@ -408,6 +446,35 @@ mod tests {
         supervisor.apply_rules(LINK);
         supervisor.state.lock().session = None;
         assert_eq!(reader.join().unwrap(), [ToRouter::Reset(FlowId { link: LINK, serial: 2 }, tcp_to("203.0.113.1:53"))]);
+    }
+
+    #[tokio::test]
+    async fn a_member_without_a_way_out_finds_all_replicas_over_tcp() {
+        let (supervisor, _, _queue) = supervisor_with(&Rules::default());
+        for last in 2..52 {
+            let names = vec!["web".to_owned()];
+            let network = Attachment { tenant: "one".to_owned(), network: "back".to_owned(), domain: "back".to_owned(), names };
+            let address = std::net::Ipv4Addr::new(10, 240, 0, last);
+            let settings = LinkSettings { address, gateway: GATEWAY, exit: Exit::None, networks: vec![network] };
+
+            let mut state = supervisor.state.lock();
+            state.members.add(LinkId(last.into()), &settings);
+            state
+                .links
+                .insert(LinkId(last.into()), RoutedLink { settings, descriptors: Arc::default(), flows: BTreeMap::new() });
+        }
+        assert_eq!(router::addresses::NAME_SERVER, agent::sandbox::NAME_SERVER);
+
+        let dialed = supervisor.dial_name_server(LinkId(2), Exit::None).unwrap();
+        tokio::spawn(dialed.service.unwrap());
+        let mut stream = tokio::net::UnixStream::from_std(dialed.socket.into()).unwrap();
+        for (name, count) in [(b"web", 50), (b"www", 0)] {
+            let query =
+                [b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x03".as_slice(), name.as_slice(), b"\0\0\x01\0\x01".as_slice()].concat();
+            crate::upstream::write(&mut stream, &query).await.unwrap();
+            let response = crate::upstream::read(&mut stream).await.unwrap();
+            assert_eq!(crate::upstream::addresses(&response).len(), count);
+        }
     }
 
     #[tokio::test]

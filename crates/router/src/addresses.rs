@@ -9,6 +9,8 @@ pub const GUEST: Ipv4Addr = Ipv4Addr::new(10, 241, 0, 2);
 pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 241, 0, 1);
 /// The gateway of the members of private networks, whose addresses share its prefix.
 pub const PRIVATE_GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 240, 0, 1);
+/// The address of the node's DNS server, as the agent writes it into a guest.
+pub const NAME_SERVER: Ipv4Addr = Ipv4Addr::new(169, 254, 0, 53);
 /// The prefix length of private addresses.
 pub const PRIVATE_PREFIX: u8 = 16;
 

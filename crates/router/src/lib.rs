@@ -32,4 +32,5 @@ mod uplink;
 
 pub use link::FLOWS_MAX;
 pub use routing::Router;
+pub use switch::Switch;
 pub use tcp::Socket;

@@ -185,7 +185,8 @@ impl<S: Socket> Link<S> {
     /// Asks the node for a socket, if the limits allow another flow.
     fn open(&mut self, key: FlowKey, packet: &Ipv4Packet<&[u8]>, shared: &mut Shared) {
         let is_stream = key.protocol == Protocol::Tcp;
-        if self.settings.exit != Exit::Sockets || is_stream && self.usage.streams >= STREAMS_MAX {
+        let is_served = self.settings.exit == Exit::Sockets || self.settings.is_name_stream(key);
+        if !is_served || is_stream && self.usage.streams >= STREAMS_MAX {
             return self.refuse(Refusal::Denied, packet, shared);
         }
         if self.usage.opens_since_tick >= OPENS_PER_TICK || shared.requests.len() >= REQUESTS_MAX || !self.usage.may_hold() {

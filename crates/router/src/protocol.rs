@@ -15,6 +15,8 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 
 use serde::{Deserialize, Serialize};
 
+use crate::addresses::{NAME_SERVER, is_private};
+
 /// The ID of the link to one guest. The node chooses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LinkId(pub u32);
@@ -61,6 +63,16 @@ pub struct LinkSettings {
     pub exit: Exit,
     /// The guest's private networks.
     pub networks: Vec<Attachment>,
+}
+
+impl LinkSettings {
+    /// Whether a flow is a member's TCP connection to the node's DNS server. The node serves that whatever the link's exit, because
+    /// resolvers repeat a query over TCP if a name has too many members for a datagram.
+    #[must_use]
+    pub fn is_name_stream(&self, key: FlowKey) -> bool {
+        let is_to_name_server = key.destination == SocketAddrV4::new(NAME_SERVER, crate::dns::PORT);
+        is_private(self.address) && key.protocol == Protocol::Tcp && is_to_name_server
+    }
 }
 
 /// The path from a guest to the outside.

@@ -191,7 +191,7 @@ impl<S: Socket> Router<S> {
             }
         } else if !packets::is_fragment(&packet) && respond_locally(link, &self.switch, &packet) {
             // The response has been queued.
-        } else if has_tap {
+        } else if has_tap && !is_name_stream(&link.settings, &packet) {
             send_to_tap(&link.settings, frame, to_tap);
         } else if !packets::is_fragment(&packet) {
             link.forward(&packet, &mut self.shared);
@@ -222,13 +222,17 @@ fn respond_locally<S: Socket>(link: &mut Link<S>, switch: &Switch, packet: &Ipv4
     let response = match key.protocol {
         Protocol::Ping if packet.dst_addr() == link.settings.gateway => Some(packets::datagram_of(packet).to_vec()),
         Protocol::Udp if key.destination.port() == dns::PORT => {
-            Query::parse(packets::datagram_of(packet)).and_then(|query| switch.resolve(&link.settings, &query))
+            Query::parse(packets::datagram_of(packet)).and_then(|query| switch.resolve(&link.settings, &query, false))
         }
         _ => None,
     };
     let Some(response) = response else { return false };
     link.send_datagram(key, &response);
     true
+}
+
+fn is_name_stream(settings: &LinkSettings, packet: &Ipv4Packet<&[u8]>) -> bool {
+    !packets::is_fragment(packet) && packets::key_of(packet).is_some_and(|key| settings.is_name_stream(key))
 }
 
 fn send_to_tap(settings: &LinkSettings, frame: &[u8], to_tap: &mut dyn FnMut(&[u8])) {

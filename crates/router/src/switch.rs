@@ -1,19 +1,28 @@
 //! The members of private networks, by address and by name.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use crate::dns::Query;
+use crate::dns::{A, Query};
 use crate::protocol::{Attachment, LinkId, LinkSettings};
 
 /// All private networks that have members, by tenant and name.
 #[derive(Default)]
-pub(crate) struct Switch(BTreeMap<String, BTreeMap<String, Network>>);
+pub struct Switch(BTreeMap<String, BTreeMap<String, Network>>);
 
 #[derive(Default)]
 struct Network {
     members: BTreeMap<Ipv4Addr, Member>,
-    addresses: BTreeMap<String, BTreeSet<Ipv4Addr>>,
+    addresses: BTreeMap<String, Replicas>,
+}
+
+/// The members that share a name.
+#[derive(Default)]
+struct Replicas {
+    addresses: BTreeSet<Ipv4Addr>,
+    /// The position of the address that the next response begins with. Clients connect to the first.
+    turn: Cell<usize>,
 }
 
 struct Member {
@@ -25,9 +34,9 @@ impl Network {
     fn remove(&mut self, address: Ipv4Addr) {
         let Some(member) = self.members.remove(&address) else { return };
         for name in &member.names {
-            let Some(addresses) = self.addresses.get_mut(name) else { continue };
-            addresses.remove(&address);
-            if addresses.is_empty() {
+            let Some(replicas) = self.addresses.get_mut(name) else { continue };
+            replicas.addresses.remove(&address);
+            if replicas.addresses.is_empty() {
                 self.addresses.remove(name);
             }
         }
@@ -36,19 +45,20 @@ impl Network {
 
 impl Switch {
     /// Adds a link to its networks. It replaces a link with the same address, whose machine has been rolled back or resumed.
-    pub(crate) fn add(&mut self, link: LinkId, settings: &LinkSettings) {
+    pub fn add(&mut self, link: LinkId, settings: &LinkSettings) {
         for Attachment { tenant, network, names, .. } in &settings.networks {
             let network = self.0.entry(tenant.clone()).or_default().entry(network.clone()).or_default();
             network.remove(settings.address);
 
             network.members.insert(settings.address, Member { link, names: names.clone() });
             for name in names {
-                network.addresses.entry(name.clone()).or_default().insert(settings.address);
+                network.addresses.entry(name.clone()).or_default().addresses.insert(settings.address);
             }
         }
     }
 
-    pub(crate) fn remove(&mut self, link: LinkId, settings: &LinkSettings) {
+    /// Removes a link from its networks.
+    pub fn remove(&mut self, link: LinkId, settings: &LinkSettings) {
         for attachment in &settings.networks {
             let Some(networks) = self.0.get_mut(&attachment.tenant) else { continue };
             let Some(network) = networks.get_mut(&attachment.network) else { continue };
@@ -72,18 +82,25 @@ impl Switch {
 
     /// Responds to a query for `NAME` or `NAME.NETWORK` of a member of the sender's networks, or for its address. Returns `None`
     /// for any other query.
-    pub(crate) fn resolve(&self, sender: &LinkSettings, query: &Query) -> Option<Vec<u8>> {
+    #[must_use]
+    pub fn resolve(&self, sender: &LinkSettings, query: &Query, is_tcp: bool) -> Option<Vec<u8>> {
         if let Some(address) = query.reversed_address() {
             let name = self.networks_of(sender).find_map(|(_, network)| network.members.get(&address)?.names.first())?;
             return Some(query.name_response(name));
         }
 
         let name = query.name.to_ascii_lowercase();
-        let addresses = self.networks_of(sender).find_map(|(suffix, network)| {
+        let replicas = self.networks_of(sender).find_map(|(suffix, network)| {
             let within = || network.addresses.get(name.strip_suffix(suffix)?.strip_suffix('.')?);
             network.addresses.get(&name).or_else(within)
         })?;
-        Some(query.address_response(addresses.iter().copied()))
+
+        let first = replicas.turn.get() % replicas.addresses.len();
+        if query.kind == A {
+            replicas.turn.set(first + 1);
+        }
+        let rotated = replicas.addresses.iter().skip(first).chain(replicas.addresses.iter().take(first));
+        Some(query.address_response_over(rotated.copied(), is_tcp))
     }
 
     fn networks_of<'a>(&'a self, link: &'a LinkSettings) -> impl Iterator<Item = (&'a str, &'a Network)> {

@@ -126,6 +126,33 @@ fn members_resolve_by_name_alias_network_and_address() {
 }
 
 #[test]
+fn each_member_with_a_name_comes_first_in_turn() {
+    let replicas = (3..53).map(|last| member(address(last), Exit::None, "one", &["back"], &["web"]));
+    let mut rig = Rig::new([member(address(2), Exit::None, "one", &["back"], &["app"])]);
+    for (link, settings) in (1..).zip(replicas) {
+        rig.router.attach(LinkId(link), settings);
+    }
+
+    for last in 3..53 {
+        assert_eq!(resolve(&mut rig, "web", A).unwrap()[0], address(last).octets());
+        assert!(resolve(&mut rig, "web", AAAA).unwrap().is_empty());
+    }
+}
+
+#[test]
+fn dns_over_tcp_goes_to_the_node_whatever_the_exit() {
+    let tap = Exit::Tap { guest: Ipv4Addr::new(10, 200, 0, 2), host: Ipv4Addr::new(10, 200, 0, 1) };
+    for exit in [Exit::None, Exit::Sockets, tap] {
+        let mut rig = Rig::new([member(address(2), exit, "one", &["back"], &["app"])]);
+        let server = SocketAddrV4::new(router::addresses::NAME_SERVER, 53);
+        rig.send(LINK, &Segment { flags: SYN, ..Segment::default() }.frame(SocketAddrV4::new(address(2), PORT), server));
+
+        assert_eq!(only(rig.opens()).1.destination, server, "{exit:?}");
+        assert!(rig.tapped.is_empty(), "{exit:?}");
+    }
+}
+
+#[test]
 fn replacement_of_a_link_survives_the_exit_of_the_old_one() {
     let mut rig = rig();
     rig.router.attach(LinkId(6), member(address(3), Exit::None, "one", &["back"], &["db"]));
