@@ -8,7 +8,10 @@ use kvm_ioctls::{Cap, Kvm};
 use x86::cpuid::Model;
 
 use super::given::{Asked, answers};
-use super::kvm::{Failed, HYPERVISOR, KVM_FEATURES_LEAF, TSC_DEADLINE, immunities, listed_msrs, restorable, scratch};
+use super::kvm::{
+    AMD_CORE_COUNTERS, AMD_COUNTERS_LEAF, COUNTERS_LEAF, Failed, HYPERVISOR, KVM_FEATURES_LEAF, TSC_DEADLINE, immunities,
+    listed_msrs, restorable, scratch,
+};
 use super::profile::profile;
 use super::{Given, GuestCpu, Maker, portable, soft};
 use crate::facts::{EMULATES_RING_0, HostError, HostFacts, classify, host_memory};
@@ -36,8 +39,6 @@ const SVM: u32 = 1 << 2;
 const SVM_LEAF: u32 = 0x8000_000A;
 /// CPUID leaf for AMD memory encryption (SEV): support and maximum number of encrypted guests.
 const SEV_LEAF: u32 = 0x8000_001F;
-/// CPUID leaf that describes Intel's performance counters.
-const COUNTERS_LEAF: u32 = 0xA;
 /// CPUID leaf 7, ECX: UMONITOR, UMWAIT and TPAUSE.
 const WAITPKG: u32 = 1 << 5;
 
@@ -77,11 +78,12 @@ pub(super) fn open_kvm(path: &'static str) -> Result<(Maker, HostFacts, Given), 
     let offered = on_hypervisor(&supported);
     let emulates_ring_0 = Path::new(EMULATES_RING_0).exists();
     let unadjusted = without_nesting(&offered);
-    let mut cpuid = unadjusted.clone();
+    let mut with_amd_counters = unadjusted.clone();
     // Emulated guest kernels ignore the table, so changing it would only invalidate their images.
     if !emulates_ring_0 {
-        adjust_features(&mut cpuid, kvm.check_extension(Cap::TscDeadlineTimer));
+        adjust_features(&mut with_amd_counters, kvm.check_extension(Cap::TscDeadlineTimer));
     }
+    let cpuid = if emulates_ring_0 { unadjusted.clone() } else { without_amd_counters(&with_amd_counters) };
 
     let failed = |Failed(call, source): Failed| query(call)(source);
     let (scratch_vm, scratch) = scratch(&kvm, &cpuid).map_err(failed)?;
@@ -97,11 +99,15 @@ pub(super) fn open_kvm(path: &'static str) -> Result<(Maker, HostFacts, Given), 
     let cpu = GuestCpu { profile: profile(&cpuid, tsc_khz, emulates_ring_0), cpuid, msrs, is_whole: true };
     let maker = Maker::Kvm(kvm);
 
-    // Guests of earlier releases saw the unadjusted table. Registering it lets their images be placed here at once, even if no
-    // node that holds one can describe it.
-    let earlier = profile(&unadjusted, tsc_khz, emulates_ring_0);
-    if earlier != cpu.profile {
-        let leaves = answers(&unadjusted);
+    // Guests of earlier releases saw these tables. Registering them lets their images be placed here at once, even if no node that
+    // holds one can describe it.
+    for table in [&unadjusted, &with_amd_counters] {
+        let earlier = profile(table, tsc_khz, emulates_ring_0);
+        if earlier == cpu.profile {
+            continue;
+        }
+
+        let leaves = answers(table);
         let asked = Asked { profile: &earlier, leaves: &leaves, msrs: &[] };
         if let Err(difference) = given.give(&maker, &cpu, &asked, emulates_ring_0).and_then(|cpu| given.remember(cpu)) {
             tracing::warn!(%difference, "cannot provide the CPU of images from earlier releases");
@@ -157,6 +163,19 @@ fn adjust_features(cpuid: &mut CpuId, has_tsc_deadline: bool) {
     }
 }
 
+/// Returns the table without AMD's performance counters.
+fn without_amd_counters(table: &CpuId) -> CpuId {
+    let mut cpuid = table.clone();
+    for entry in cpuid.as_mut_slice() {
+        match entry.function {
+            0x8000_0001 => entry.ecx &= !AMD_CORE_COUNTERS,
+            AMD_COUNTERS_LEAF => (entry.eax, entry.ebx, entry.ecx, entry.edx) = (0, 0, 0, 0),
+            _ => {}
+        }
+    }
+    cpuid
+}
+
 #[cfg(test)]
 mod tests {
     use kvm_bindings::kvm_cpuid_entry2;
@@ -174,6 +193,20 @@ mod tests {
         assert_eq!(cpuid.as_slice()[0], host[0]);
         adjust_features(&mut cpuid, true);
         assert_eq!(cpuid.as_slice(), guest);
+    }
+
+    #[test]
+    fn only_amd_images_of_earlier_releases_keep_their_counters() {
+        use super::super::kvm::has_counters;
+
+        let entry = |function, eax, ecx| kvm_cpuid_entry2 { function, eax, ecx, ..Default::default() };
+        let host =
+            CpuId::from_entries(&[entry(0x8000_0001, 0, AMD_CORE_COUNTERS | 1), entry(AMD_COUNTERS_LEAF, 1, 0)]).unwrap();
+        let guest = without_amd_counters(&host);
+
+        assert_eq!(guest.as_slice(), [entry(0x8000_0001, 0, 1), entry(AMD_COUNTERS_LEAF, 0, 0)]);
+        assert!(has_counters(&host) && !has_counters(&guest));
+        assert!(!has_counters(&soft::guest_cpu(Model::V3).cpuid));
     }
 
     #[test]

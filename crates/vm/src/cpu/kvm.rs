@@ -1,6 +1,6 @@
 //! Tests in a scratch VM which CPUID tables and MSRs KVM accepts.
 
-use kvm_bindings::{CpuId, Msrs, kvm_msr_entry};
+use kvm_bindings::{CpuId, KVM_CAP_PMU_CAPABILITY, KVM_PMU_CAP_DISABLE, Msrs, kvm_enable_cap, kvm_msr_entry};
 use kvm_ioctls::{Cap, Kvm, VcpuFd, VmFd};
 use types::profile::{Difference, rates_agree};
 
@@ -11,6 +11,11 @@ pub(super) const HYPERVISOR: u32 = 1 << 31;
 
 /// Leaf 1, ECX: TSC deadline timer. KVM's in-kernel APIC supports it, but older kernels do not list it.
 pub(super) const TSC_DEADLINE: u32 = 1 << 24;
+
+/// The leaves that describe Intel's and AMD's performance counters, and AMD's bit for them in ECX of leaf 0x8000_0001.
+pub(super) const COUNTERS_LEAF: u32 = 0xA;
+pub(super) const AMD_COUNTERS_LEAF: u32 = 0x8000_0022;
+pub(super) const AMD_CORE_COUNTERS: u32 = 1 << 23;
 
 /// Memory type range registers, which KVM supports but does not list: variable ranges, fixed ranges, default type.
 const MTRRS: [std::ops::RangeInclusive<u32>; 5] = [0x200..=0x20F, 0x250..=0x250, 0x258..=0x259, 0x268..=0x26F, 0x2FF..=0x2FF];
@@ -33,9 +38,32 @@ pub(super) fn scratch(kvm: &Kvm, cpuid: &CpuId) -> Result<(VmFd, VcpuFd), Failed
     let failed = |call| move |error| Failed(call, error);
     let vm = kvm.create_vm().map_err(failed("KVM_CREATE_VM"))?;
     vm.create_irq_chip().map_err(failed("KVM_CREATE_IRQCHIP"))?;
+    disable_unlisted_counters(&vm, cpuid).map_err(failed("KVM_CAP_PMU_CAPABILITY"))?;
     let vcpu = vm.create_vcpu(0).map_err(failed("KVM_CREATE_VCPU"))?;
     vcpu.set_cpuid2(cpuid).map_err(failed("KVM_SET_CPUID2"))?;
     Ok((vm, vcpu))
+}
+
+/// Turns off a VM's performance counters, unless its CPUID table lists some. On AMD, KVM provides four whatever the table says. The
+/// VM must have no vCPU yet.
+pub(super) fn disable_unlisted_counters(vm: &VmFd, cpuid: &CpuId) -> Result<(), kvm_ioctls::Error> {
+    // KVM has no such capability if it gives no guest counters.
+    let supported = vm.check_extension_raw(KVM_CAP_PMU_CAPABILITY.into()).max(0).cast_unsigned();
+    if has_counters(cpuid) || supported & KVM_PMU_CAP_DISABLE == 0 {
+        return Ok(());
+    }
+
+    let args = [KVM_PMU_CAP_DISABLE.into(), 0, 0, 0];
+    vm.enable_cap(&kvm_enable_cap { cap: KVM_CAP_PMU_CAPABILITY, args, ..Default::default() })
+}
+
+/// Whether a CPUID table lists performance counters, which the images of earlier releases may be using.
+pub(super) fn has_counters(cpuid: &CpuId) -> bool {
+    cpuid.as_slice().iter().any(|entry| match entry.function {
+        COUNTERS_LEAF => entry.eax & 0xFF != 0,
+        0x8000_0001 => entry.ecx & AMD_CORE_COUNTERS != 0,
+        _ => false,
+    })
 }
 
 pub(super) fn listed_msrs(kvm: &Kvm) -> Result<Vec<u32>, Failed> {

@@ -56,10 +56,13 @@ impl Vm {
         vm.register_ioevent(event, &IoEventAddress::Mmio(at), NoDatamatch).map_err(failed("KVM_IOEVENTFD"))
     }
 
-    /// Adds a vCPU with this CPUID table.
+    /// Adds a vCPU with this CPUID table. vCPU 0 must be the first.
     pub(crate) fn create_vcpu(&self, index: u8, cpuid: &CpuId) -> Result<Vcpu, CallError> {
         match self {
             Self::Kvm(vm) => {
+                if index == 0 {
+                    super::kvm::disable_unlisted_counters(vm, cpuid).map_err(failed("KVM_CAP_PMU_CAPABILITY"))?;
+                }
                 let vcpu = vm.create_vcpu(u64::from(index)).map_err(failed("KVM_CREATE_VCPU"))?;
                 vcpu.set_cpuid2(cpuid).map_err(failed("KVM_SET_CPUID2"))?;
                 Ok(Vcpu::Kvm(vcpu))
