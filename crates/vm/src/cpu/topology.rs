@@ -1,6 +1,6 @@
 //! The CPUID entries that describe a machine's topology: one socket, and a core with a single thread for each vCPU.
 //!
-//! Sources: Intel SDM volume 2, leaves 1, 4, 0xB and 0x1F; AMD APM volume 3, leaves 0x8000_0008, 0x8000_001D and 0x8000_001E.
+//! Sources: Intel SDM volume 2, leaves 1, 2, 4, 0xB and 0x1F; AMD APM volume 3, leaves 0x8000_0008, 0x8000_001D and 0x8000_001E.
 
 use kvm_bindings::{CpuId, KVM_CPUID_FLAG_SIGNIFCANT_INDEX, kvm_cpuid_entry2};
 
@@ -14,6 +14,9 @@ const HAS_COUNT: u32 = 1 << 28;
 /// Leaves 4 and 0x8000_001D, EAX: the number of threads that share the cache, and in leaf 4 the number of cores, each minus one.
 const CACHE_SHARERS: u32 = 0xFFF << 14;
 const CACHE_CORES: u32 = 0x3F << 26;
+/// Leaf 2, EAX: no descriptor of a cache, as in the tables of the portable CPUs, and the descriptor that refers to leaf 4.
+const NO_DESCRIPTORS: u32 = 1;
+const SEE_LEAF_4: u32 = 0xFF << 8;
 
 /// Returns the CPUID table of vCPU `index` in a machine with `count` vCPUs.
 pub(crate) fn cpuid_of(table: &CpuId, index: u8, count: u8, emulates_ring_0: bool) -> CpuId {
@@ -25,6 +28,8 @@ pub(crate) fn cpuid_of(table: &CpuId, index: u8, count: u8, emulates_ring_0: boo
     for entry in &mut entries {
         match entry.function {
             1 => entry.ebx = entry.ebx & 0x00FF_FFFF | u32::from(index) << 24,
+            // glibc reads leaf 4 only if told to. The tables themselves cannot say so, because images name them by their digests.
+            2 if [entry.eax, entry.ebx, entry.ecx, entry.edx] == [NO_DESCRIPTORS, 0, 0, 0] => entry.eax |= SEE_LEAF_4,
             0xB | 0x1F => entry.edx = u32::from(index),
             KVM_FEATURES_LEAF if emulates_ring_0 && count > 1 => entry.eax &= !HYPERCALLS,
             _ => {}
@@ -95,6 +100,15 @@ mod tests {
             (0xB, 2, [0, 0, 2, 2]),
         ];
         assert_eq!(leaves(2, 3), expected);
+    }
+
+    #[test]
+    fn portable_cpus_refer_to_their_caches() {
+        for model in [x86::cpuid::Model::V2, x86::cpuid::Model::V3] {
+            let table = cpuid_of(&crate::cpu::soft::guest_cpu(model).cpuid, 0, 1, false);
+            let descriptors = table.as_slice().iter().find(|entry| entry.function == 2).unwrap();
+            assert_eq!(descriptors.eax, 0xFF01, "{model:?}");
+        }
     }
 
     #[test]
