@@ -60,7 +60,7 @@ pub(crate) fn who(child: &Jailed) -> MachineId {
 fn the_tsc_of_a_portable_cpu_starts_near_zero() {
     let pool = pool();
     let cpu = pool.host().portable().unwrap_or(vm::class::CpuModel::Host);
-    let machine = pool.boot_probe(class(2, 2).with_cpu(cpu), new_id()).unwrap();
+    let machine = pool.boot_probe(class(64, 2).with_cpu(cpu), new_id()).unwrap();
 
     let [tsc, ..] = machine.call(0, Command::Clock).unwrap();
     assert!(tsc < 1 << 63, "{tsc:#x}");
