@@ -336,6 +336,7 @@ impl Networks {
             }
             Arrivals::Joining(id, address) => {
                 check_distinct(&request, &members, Some((address, id)))?;
+                check_not_of_paused(&request, &members, address)?;
                 reservation.choose_addresses(|_| Ok(vec![address]))?
             }
             Arrivals::Continuing(records) => {
@@ -443,6 +444,18 @@ fn check_distinct(
         if let Some(other) = owners.insert(member.address, member.machine).filter(|other| *other != member.machine) {
             let message = format!("machines {other} and {} have the same private address {}", member.machine, member.address);
             return Err(OperationError::new(ErrorCode::Refused, message, "replace one of them with a new fork"));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that a joining machine does not take the address of a paused member, which could then not resume.
+fn check_not_of_paused(request: &NetworkRequest, members: &[Member], address: Ipv4Addr) -> Result<(), OperationError> {
+    for member in members.iter().filter(|member| !member.is_running && member.address == address) {
+        if let Some(network) = request.shared_with(member) {
+            let message =
+                format!("paused machine {} has the same private address {address} on network {network}", member.machine);
+            return Err(OperationError::new(ErrorCode::Refused, message, "remove that machine, or connect a new fork instead"));
         }
     }
     Ok(())
