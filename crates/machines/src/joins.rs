@@ -7,7 +7,7 @@ use api::{Caller, ErrorCode};
 use membership::background::run_to_completion;
 use membership::{LocalNode, OperationError};
 use node::MachineGuard;
-use node::settings::{Record, check_networks};
+use node::settings::{Record, WayOut, check_networks};
 
 use crate::checkpoints::{Checkpoints, has_same_access};
 use crate::error::check_own;
@@ -56,11 +56,10 @@ impl Joins {
         let before = machine.record();
 
         let SetNetworksRequest { mut networks, has_way_out } = request;
-        let has_way_out = has_way_out.unwrap_or(before.is_connected);
         unqualify(&before.tenant, &mut networks)?;
         // Two names may have become the same.
         check_networks(&networks)?;
-        if networks == before.terms.networks && has_way_out == before.is_connected {
+        if networks == before.terms.networks && has_way_out.is_none_or(|asked| asked == before.is_connected) {
             return Ok(before);
         }
 
@@ -69,8 +68,9 @@ impl Joins {
         drop(machine);
 
         let (address, reservation) = self.networks.admit_joining(&before, &networks).await?;
+        let way_out = way_out_after(&before, has_way_out, self.networks.has_way_out(&before.tenant, &networks));
         self.local
-            .change(guard, move |service, guard| service.machines().set_networks(guard, networks, address, has_way_out))
+            .change(guard, move |service, guard| service.machines().set_networks(guard, networks, address, way_out))
             .await?;
         drop(reservation);
 
@@ -85,5 +85,19 @@ impl Joins {
             return Err(OperationError::new(ErrorCode::OutcomeUnknown, message, remedy));
         }
         Ok(after)
+    }
+}
+
+/// Returns a machine's way out after a change of its networks. One that it gets together with a network that is not internal lasts
+/// only while it is on such a network.
+fn way_out_after(before: &Record, asked: Option<bool>, is_given_by_networks: bool) -> WayOut {
+    let has_own = before.is_connected && !before.is_way_out_borrowed;
+    match asked {
+        Some(false) => WayOut::None,
+        _ if has_own => WayOut::Own,
+        Some(true) if is_given_by_networks => WayOut::Borrowed,
+        Some(true) => WayOut::Own,
+        None if before.is_connected && is_given_by_networks => WayOut::Borrowed,
+        None => WayOut::None,
     }
 }

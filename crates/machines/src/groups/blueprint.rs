@@ -27,6 +27,8 @@ pub(super) struct Blueprint {
     networks: Vec<NetworkJoin>,
     address: Ipv4Addr,
     has_way_out: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_way_out_borrowed: bool,
     allow: Vec<String>,
     deny: Vec<String>,
     limit_bytes: Option<u64>,
@@ -44,6 +46,7 @@ impl Blueprint {
             networks: machine.terms.networks.clone(),
             address: machine.private_address?,
             has_way_out: machine.is_connected(),
+            is_way_out_borrowed: machine.is_way_out_borrowed,
             allow,
             deny,
             limit_bytes: machine.limit_bytes,
@@ -69,7 +72,8 @@ impl Blueprint {
         for join in &mut terms.networks {
             join.name = of_copy(&join.name, suffix);
         }
-        let settings = MachineSettings::for_copy(id, self.original.clone(), self.address, terms)?;
+        let mut settings = MachineSettings::for_copy(id, self.original.clone(), self.address, terms)?;
+        settings.is_way_out_borrowed = self.is_way_out_borrowed;
 
         let tenant = Some(tenant.to_string());
         let request = ForkRequest { limit_bytes: self.limit_bytes, network: self.has_way_out, tenant, ..ForkRequest::of(from) };

@@ -257,6 +257,7 @@ impl Networks {
         let tenant = self.local.service().tenant_of(spec);
         let request = NetworkRequest::of(&tenant, spec.settings.networks());
         let admission = Box::pin(self.admit(&tenant, request, Arrivals::New(spec.count))).await?;
+        spec.settings.is_way_out_borrowed |= admission.has_way_out && !spec.network;
         spec.network |= admission.has_way_out;
         spec.settings.set_private_addresses(admission.addresses);
         spec.settings.reservation = Some(Arc::new(admission.reservation));
@@ -286,6 +287,17 @@ impl Networks {
 
         let admission = Box::pin(self.admit(&machine.tenant, NetworkRequest::of(&machine.tenant, joins), arrivals)).await?;
         Ok((admission.addresses[0], Some(admission.reservation)))
+    }
+
+    /// Returns whether one of these networks gives its members a way out. The local replica knows them once they have admitted a
+    /// machine of this node.
+    pub(crate) fn has_way_out(&self, tenant: &Tenant, joins: &[NetworkJoin]) -> bool {
+        let state = self.local.stale_state();
+        joins.iter().any(|join| {
+            let original = original_of(&join.name).unwrap_or(&join.name);
+            let name = NetworkName { tenant: tenant.clone(), name: original.to_owned() };
+            find(&state, &name).is_ok_and(|(_, stored)| !stored.is_internal)
+        })
     }
 
     /// Reserves the new networks of a group's copies, so that no operation takes a part of a copy for all of it.

@@ -17,7 +17,7 @@ use crate::guest::blocking::AgentError;
 use crate::guest::guest_error;
 use crate::guest::identity::{self, Subject, hostname};
 use crate::registry::{Machine, MachineGuard};
-use crate::settings::{Namesake, Record};
+use crate::settings::{Namesake, Record, WayOut};
 
 /// Time that an agent gets for giving its guest a new address.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -120,8 +120,9 @@ impl Machines {
         guard: &MachineGuard,
         networks: Vec<NetworkJoin>,
         address: Ipv4Addr,
-        has_way_out: bool,
+        way_out: WayOut,
     ) -> Result<(), NodeError> {
+        let has_way_out = way_out != WayOut::None;
         let machine = self.registry.running_machine(guard.id())?;
         let link = machine.readiness.as_ref().and_then(|readiness| readiness.link);
         let mut record = machine.record();
@@ -130,10 +131,14 @@ impl Machines {
         record.terms.networks = networks;
         record.private_address = Some(address);
         record.is_connected = has_way_out;
+        record.is_way_out_borrowed = way_out == WayOut::Borrowed;
         let Some(link) = link.filter(|_| keeps_link) else { return self.replace_link(guard, record, link) };
 
         self.set_attachments(link, attachments(&record.tenant, &record.namesake(), &record.terms.networks));
-        self.registry.change(guard, |machine| Arc::make_mut(&mut machine.terms).networks = record.terms.networks)
+        self.registry.change(guard, |machine| {
+            Arc::make_mut(&mut machine.terms).networks = record.terms.networks;
+            machine.is_way_out_borrowed = record.is_way_out_borrowed;
+        })
     }
 
     /// Gives a running machine the address, the networks and the way out of `record`.
@@ -163,6 +168,7 @@ impl Machines {
             terms.egress = record.terms.egress;
             machine.offline_egress = record.offline_egress;
             machine.private_address = record.private_address;
+            machine.is_way_out_borrowed = record.is_way_out_borrowed;
             if let Some(readiness) = &mut machine.readiness {
                 Arc::make_mut(readiness).link = Some(link);
             }
