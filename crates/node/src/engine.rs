@@ -108,11 +108,12 @@ pub trait Machines: Send + Sync + 'static {
         false
     }
 
-    /// Freezes a running machine into an image of its current state. The machine keeps running.
+    /// Freezes a running machine into an image of its current state, which records its allow and deny lists. The machine keeps
+    /// running.
     ///
     /// # Errors
     /// [`EngineError`] if the image cannot be created. The machine is unaffected.
-    fn freeze(&self, machine: MachineId) -> Result<(ImageFacts, Freeze), EngineError>;
+    fn freeze(&self, machine: MachineId, egress: Option<api::wire::Egress>) -> Result<(ImageFacts, Freeze), EngineError>;
 
     /// Makes the guest check that its memory matches its image and that it has received its own machine ID. Works only for
     /// children of images from [`Images::prepare`], and only before they run any other command. Returns the number of pages compared.

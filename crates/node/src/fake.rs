@@ -247,7 +247,7 @@ impl Machines for FakeEngine {
         ids.iter().map(|id| self.fork_one(image, *id)).collect()
     }
 
-    fn freeze(&self, machine: MachineId) -> Result<(ImageFacts, Freeze), EngineError> {
+    fn freeze(&self, machine: MachineId, egress: Option<api::wire::Egress>) -> Result<(ImageFacts, Freeze), EngineError> {
         let mut state = self.lock();
         let (image, ended) = state.machines.get(&machine).ok_or_else(|| unknown_machine(&machine))?;
         if let Some(ended) = ended {
@@ -262,6 +262,7 @@ impl Machines for FakeEngine {
             stored_bytes: base.stored_bytes + (1 << 20),
             ram_bytes: base.stored_bytes + (1 << 20),
             verifiable: false,
+            egress,
             ..base
         };
         state.images.insert(facts.id, facts.clone());
@@ -350,6 +351,7 @@ impl Images for FakeEngine {
             digest: None,
             tenant: tenant.clone(),
             volumes: Vec::new(),
+            egress: None,
             class,
             depth: 0,
             own_bytes: class.memory().bytes() / 4,

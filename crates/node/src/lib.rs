@@ -17,6 +17,7 @@ pub mod calls;
 pub mod cores;
 pub mod cpu;
 pub mod data;
+mod egress;
 pub mod engine;
 pub mod error;
 pub mod events;

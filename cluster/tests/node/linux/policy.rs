@@ -144,6 +144,7 @@ fn assert_policy_holds(uplink: Uplink) {
     assert_one_claim_wins(&guest);
     assert_ledger_has_names(&world);
     assert_deny_all_resolves_only_allowed_names(&world);
+    assert_copies_reach_no_more_than_their_parent(&world);
     assert_rate_is_limited(&world);
     assert_new_rules_cut_a_connection(&world);
     assert_secret_reaches_only_its_host(&world);
@@ -190,6 +191,24 @@ fn assert_deny_all_resolves_only_allowed_names(world: &World) {
         assert_eq!(responses, [NAMED, NXDOMAIN, NXDOMAIN], "{server}");
     }
     guest.kill();
+}
+
+fn assert_copies_reach_no_more_than_their_parent(world: &World) {
+    let parent = world.fork(&format!("--network --deny {PUBLIC}"));
+    let node = world.node();
+    let checkpoint = node.json(&["checkpoint", &parent.id]);
+    node.json(&["snapshot", &parent.id, "restricted"]);
+
+    let branch = ["branch", parent.id.as_str()];
+    for source in [branch, ["fork", checkpoint["template"].as_str().unwrap()], ["fork", "restricted"]] {
+        let forked = node.json(&[source[0], source[1], "--network", "--deny", NAMED]);
+        let child = Guest { node, id: forked["children"][0]["id"].as_str().unwrap().to_owned() };
+        for (host, is_open) in [(PUBLIC, false), (NAMED, false), (OPENED, true)] {
+            child.assert_reach(host, ECHO_PORT, &[Protocol::Tcp], is_open, source[1]);
+        }
+        child.kill();
+    }
+    parent.kill();
 }
 
 fn assert_rate_is_limited(world: &World) {

@@ -103,7 +103,7 @@ pub struct Inheritance {
     pub state: Uuid,
     /// The parent's history at that time.
     pub history: History,
-    /// The parent's allow and deny lists, which a child without a network keeps for its own branches.
+    /// The parent's allow and deny lists. They replace those in its image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress: Option<super::Egress>,
 }

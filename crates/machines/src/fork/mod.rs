@@ -3,7 +3,7 @@
 //! | file | contents |
 //! |---|---|
 //! | this one | entry points, with their permission and limit checks |
-//! | `inherit` | adds a parent's restrictions to the request for a branch |
+//! | `inherit` | adds a parent's limits to the request for a branch |
 //! | `labels` | refuses reserved labels, and encodes names and purposes for other nodes |
 //! | `route` | decides where a fork runs; no I/O, no clock |
 //! | `execute` | carries a route out, and routes again if it started nothing |
@@ -109,8 +109,6 @@ impl Forks {
             let parent = self.local.machine(id)?;
             self.volumes.check_copyable(&parent).await?;
             inherit::inherit(&mut request, &parent);
-            // The combined lists may be too long.
-            check_terms(caller, &request.terms, request.count)?;
         }
         if matches!(&request.from, ForkSource::Template(name) if name.starts_with("docker://")) {
             let remedy = "request the image with POST /v1/builds first, and fork the `template` of its last event";

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use api::wire::{Source, Stages};
+use api::wire::{Egress, Source, Stages};
 use types::time::microseconds;
 use types::{CpuProfile, Digest, ImageId, MachineId, Tenant};
 use vm::pool::ForkTimes;
@@ -87,6 +87,8 @@ pub struct ImageFacts {
     pub cpu: CpuProfile,
     /// The volumes that its children inherit.
     pub volumes: Vec<types::volume::Mount>,
+    /// The allow and deny lists that its children inherit.
+    pub egress: Option<Egress>,
 }
 
 /// Share of an image that is in this node's memory, and the nodes that the rest is fetched from.

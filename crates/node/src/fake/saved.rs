@@ -79,6 +79,7 @@ pub(super) fn facts_of(stored: &StoredImage) -> ImageFacts {
         digest: Some(stored.digest()),
         tenant: stored.tenant().clone(),
         volumes: Vec::new(),
+        egress: None,
         class: Class::new(memory, head.vcpu_count).expect("the head was made from a class"),
         depth: 0,
         own_bytes: head.data_bytes(),

@@ -316,9 +316,9 @@ impl Machines for KvmEngine {
         }
     }
 
-    fn freeze(&self, machine: MachineId) -> Result<(ImageFacts, Freeze), EngineError> {
+    fn freeze(&self, machine: MachineId, egress: Option<api::wire::Egress>) -> Result<(ImageFacts, Freeze), EngineError> {
         let Running { jailed, tenant, pattern_pages, .. } = self.running(machine)?;
-        let frozen = jailed.freeze().map_err(pool_error)?;
+        let frozen = jailed.freeze_with(crate::egress::encode(egress.as_ref())).map_err(pool_error)?;
         let mut known = KnownImage::new(frozen.image, tenant, pattern_pages);
         known.machine = Some(machine);
         let facts = self.keep(known)?;

@@ -55,6 +55,7 @@ pub(super) struct KnownImage {
     depth: u32,
     cpu: CpuProfile,
     pub(super) volumes: Vec<types::volume::Mount>,
+    egress: Option<api::wire::Egress>,
 }
 
 impl KnownImage {
@@ -76,6 +77,7 @@ impl KnownImage {
             depth: image.depth(),
             cpu: image.cpu().clone(),
             volumes: image.mounts().to_vec(),
+            egress: crate::egress::decode(image.restrictions()),
             open: Some(image),
         }
     }
@@ -99,6 +101,7 @@ impl KnownImage {
             depth: u32::try_from(head.parents.len()).unwrap_or(u32::MAX),
             cpu: head.cpu.clone(),
             volumes: vm::image::volumes_of(head),
+            egress: crate::egress::decode(&vm::image::restrictions_of(head)),
         }
     }
 
@@ -145,6 +148,7 @@ impl KnownImage {
             verifiable: self.pattern_pages.is_some(),
             cpu: self.cpu.clone(),
             volumes: self.volumes.clone(),
+            egress: self.egress.clone(),
         })
     }
 }

@@ -1,7 +1,11 @@
 //! The fork operation: finds or creates the image, then forks its children.
 
+use std::borrow::Cow;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use api::wire::Egress;
+use network::Rules;
 use types::{Digest, FullName, MachineId, Tenant};
 use vm::Class;
 use vm::class::Devices;
@@ -116,7 +120,8 @@ impl Service {
         self.images.mark_used(image.facts.id);
         let image_after = began.elapsed();
         let checked = check_image(&image, spec).and_then(|()| check_mounts(&image.facts, &spec.settings));
-        match checked.and_then(|()| self.machines.fork(&image, spec, self.claim_for(&image, spec))) {
+        let restricted = checked.and_then(|()| self.with_inherited_lists(&image, spec));
+        match restricted.and_then(|spec| self.machines.fork(&image, &spec, self.claim_for(&image, &spec))) {
             Ok((children, failures)) => {
                 if spec.settings.is_inspection() && spec.from.makes_an_image() {
                     self.discard_image(&image);
@@ -132,6 +137,31 @@ impl Service {
                 Err(error)
             }
         }
+    }
+
+    /// Adds the allow and deny lists of an image's machine to a fork. A machine that continues, or replaces another, has its own.
+    fn with_inherited_lists<'a>(&self, image: &Image, spec: &'a ForkSpec) -> Result<Cow<'a, ForkSpec>, NodeError> {
+        // The record of a checkpoint has later lists than its image, and images of earlier releases have none.
+        let inheritance = spec.settings.inheritance.as_ref().or(image.inheritance.as_ref());
+        let lists = inheritance.and_then(|of| of.egress.as_ref()).or(image.facts.egress.as_ref());
+        let is_new = spec.settings.was.is_none() && !spec.settings.is_replacement;
+        let Some(lists) = lists.filter(|lists| is_new && **lists != Egress::default()) else { return Ok(Cow::Borrowed(spec)) };
+
+        // Rules would connect a child that has asked for no network.
+        let mut spec = spec.clone();
+        if !spec.network && spec.settings.terms.egress.is_none() {
+            spec.settings.offline_egress = Some(lists.clone());
+            return Ok(Cow::Owned(spec));
+        }
+        if spec.network && self.engine.gateway().is_none() {
+            return Err(NodeError::NoNat);
+        }
+
+        let terms = Arc::make_mut(&mut spec.settings.terms);
+        let egress = crate::egress::combine(terms.egress.take().unwrap_or_default(), lists.clone());
+        spec.settings.rules = Some(Rules::of(&egress)?);
+        terms.egress = Some(egress);
+        Ok(Cow::Owned(spec))
     }
 
     /// Removes an image that was created for an operation and is no longer needed. Logs a failure.

@@ -360,7 +360,8 @@ impl Machines {
         let mounting = self.registry.running_machine(id)?.mounting;
         let _no_mounts = mounting.read();
 
-        let (facts, freeze) = self.engine.freeze(id)?;
+        let egress = self.registry.running_machine(id)?.egress_lists();
+        let (facts, freeze) = self.engine.freeze(id, egress)?;
         metrics::frozen(&freeze);
         Ok((facts, freeze))
     }

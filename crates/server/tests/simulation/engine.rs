@@ -250,7 +250,7 @@ impl Machines for SimulatedEngine {
         ids.iter().map(start).collect()
     }
 
-    fn freeze(&self, machine: MachineId) -> Result<(ImageFacts, Freeze), EngineError> {
+    fn freeze(&self, machine: MachineId, _: Option<api::wire::Egress>) -> Result<(ImageFacts, Freeze), EngineError> {
         let image = new_image(&self.store, self.with_guest(machine, |guest| guest.memory)?, self.world.uuid())?;
         if let Some(Volume { mount, store: Some(store), .. }) = self.with_guest(machine, |guest| guest.volume.clone())? {
             let digest = store.keep().ok_or_else(|| error(ErrorKind::Store, machine))?;
@@ -497,6 +497,7 @@ fn facts(world: &World, id: ImageId, stored: &StoredImage) -> ImageFacts {
         ram_bytes: bytes,
         verifiable: false,
         cpu: cpu(),
+        egress: None,
         volumes: Vec::from_iter(world.frozen_mounts.lock().get(&stored.digest()).cloned()),
     }
 }

@@ -77,6 +77,12 @@ pub fn volumes_of(head: &Head) -> Vec<Mount> {
     MachineState::decode(&head.state).map(|state| state.volumes.mounts).unwrap_or_default()
 }
 
+/// Returns the restrictions that an image was frozen with. Empty if its state is invalid, so that it cannot be forked.
+#[must_use]
+pub fn restrictions_of(head: &Head) -> Vec<u8> {
+    MachineState::decode(&head.state).map(|state| state.restrictions).unwrap_or_default()
+}
+
 /// Returns the size of a checked image's disk, including the overlays of its volumes.
 pub(crate) fn disk_size(head: &Head) -> Option<DiskSize> {
     DiskSize::from_bytes(head.regions.iter().find(|region| region.is_disk())?.size_bytes()).ok()

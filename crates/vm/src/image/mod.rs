@@ -46,7 +46,8 @@ pub mod save;
 mod volumes;
 pub mod wire;
 
-pub use checked::{LoadError, class_of, volumes_of};
+pub use crate::state::RESTRICTIONS_SIZE_MAX;
+pub use checked::{LoadError, class_of, restrictions_of, volumes_of};
 pub use layer::Layer;
 pub use load::load;
 pub use plan::Policy;
@@ -438,6 +439,12 @@ impl Image {
 
     pub(crate) fn state(&self) -> &MachineState {
         &self.state
+    }
+
+    /// Returns the restrictions that the image was [frozen with](crate::pool::Jailed::freeze_with).
+    #[must_use]
+    pub fn restrictions(&self) -> &[u8] {
+        &self.state.restrictions
     }
 
     /// Bytes of memory in the layers that were made for this image, without those of its parents.

@@ -29,15 +29,15 @@ use crate::image::copier_link::CopierLink;
 use crate::image::{Image, ImageRegion, check_map};
 use crate::machine::{FreezeReport, Frozen};
 use crate::memfd;
-use crate::state::MachineState;
+use crate::state::{MachineState, RESTRICTIONS_SIZE_MAX};
 use crate::worker::protocol::{self, Failure, ToWorker, WireFrozen};
 
 /// Maximum number of sealing retries. The kernel refuses to seal while a page is in use elsewhere.
 const SEAL_ATTEMPTS: u32 = 20;
 /// Maximum encoded size in bytes of the extent maps of two regions, at 9 bytes for a run.
 const MAPS_SIZE_MAX: usize = 2 * types::extents::MAX_RUNS * 9;
-/// Maximum encoded size in bytes of an image's other fields, including its volumes.
-const OTHER_SIZE_MAX: usize = 1024 + MOUNTS_MAX * 512;
+/// Maximum encoded size in bytes of an image's other fields, including its volumes and restrictions.
+const OTHER_SIZE_MAX: usize = 1024 + MOUNTS_MAX * 512 + RESTRICTIONS_SIZE_MAX;
 /// Delay of the rebase after a large copy, which leaves the CPUs to whoever waits for the image. The next freeze ends it.
 const LARGE_REBASE_DELAY: Duration = Duration::from_secs(1);
 /// Time to wait for the exit of a worker whose copier has died, since its reason explains the failure.
@@ -69,19 +69,32 @@ impl Jailed {
     /// # Errors
     /// If the worker fails, times out or sends an invalid response. The machine continues unchanged unless it has stopped.
     pub fn freeze(&self) -> Result<Frozen, PoolError> {
+        self.freeze_with(Vec::new())
+    }
+
+    /// Like [`Self::freeze`], and records `restrictions` in the image, so that they reach every copy of it.
+    ///
+    /// # Errors
+    /// As [`Self::freeze`].
+    ///
+    /// # Panics
+    /// If they are larger than [`RESTRICTIONS_SIZE_MAX`].
+    pub fn freeze_with(&self, restrictions: Vec<u8>) -> Result<Frozen, PoolError> {
+        assert!(restrictions.len() <= RESTRICTIONS_SIZE_MAX);
         let cpu = self.inner.host.cpu_of(self.class());
         let cpu = cpu.map_err(|error| PoolError::Failed(Failure::of(&error, error.remedy())))?.of_images();
 
         let turn = self.last.take_turn();
         match self.image() {
-            None => self.freeze_first_parent(&turn, cpu),
-            Some(base) => self.freeze_changes(turn, cpu, &base),
+            None => self.freeze_first_parent(&turn, cpu, restrictions),
+            Some(base) => self.freeze_changes(turn, cpu, &base, restrictions),
         }
     }
 
-    fn freeze_first_parent(&self, turn: &Turn, cpu: ImageCpu) -> Result<Frozen, PoolError> {
+    fn freeze_first_parent(&self, turn: &Turn, cpu: ImageCpu, restrictions: Vec<u8>) -> Result<Frozen, PoolError> {
         let request = ToWorker::Freeze { may_fork: false, is_tracked: false, arriving: Vec::new() };
-        let Checked { state, maps, identity_page, disk, report, .. } = self.request_freeze(&request, &[])?;
+        let Checked { mut state, maps, identity_page, disk, report, .. } = self.request_freeze(&request, &[])?;
+        state.restrictions = restrictions;
         let regions = self.class().regions();
         if maps.len() != regions.len() {
             return Err(PoolError::Lie { what: format!("{} regions", maps.len()) });
@@ -103,7 +116,7 @@ impl Jailed {
         Ok(Frozen { image, report })
     }
 
-    fn freeze_changes(&self, turn: Turn, cpu: ImageCpu, base: &Image) -> Result<Frozen, PoolError> {
+    fn freeze_changes(&self, turn: Turn, cpu: ImageCpu, base: &Image, restrictions: Vec<u8>) -> Result<Frozen, PoolError> {
         base.wait_for_copy()?;
         let previous = turn.lock().regions.clone().unwrap_or_else(|| base.regions().to_vec());
         let was_first_parent = matches!(*self.backing.lock(), Backing::Image { was_first_parent: true, .. });
@@ -122,7 +135,8 @@ impl Jailed {
             Ok(begun) => begun,
             Err(error) => return Err(rest.abandon(turn, error)),
         };
-        let Checked { state, identity_page, disk, mut report, .. } = checked;
+        let Checked { mut state, identity_page, disk, mut report, .. } = checked;
+        state.restrictions = restrictions;
         report.copied_extents = assembly.extent_count();
         let image_of = |regions| Image::new(cpu, state, base.class(), regions, identity_page, Some(base)).with_disk(disk);
 

@@ -52,10 +52,13 @@ impl Core {
 }
 
 /// The format versions that [`MachineState::encode`] writes. The second is the first followed by the machine's mounts. The
-/// third has their whole layout instead, and is used only if that has gaps.
+/// third has their whole layout instead, and is used only if that has gaps. The fourth is the third followed by restrictions.
 const VERSION: u16 = 1;
 const VERSION_WITH_VOLUMES: u16 = 2;
 const VERSION_WITH_LAYOUT: u16 = 3;
+const VERSION_WITH_RESTRICTIONS: u16 = 4;
+/// Maximum size of an image's restrictions in bytes.
+pub const RESTRICTIONS_SIZE_MAX: usize = 6 << 10;
 pub(crate) const MSR_IA32_TSC: u32 = 0x10;
 const MSR_IA32_TSC_DEADLINE: u32 = 0x6E0;
 
@@ -72,6 +75,9 @@ pub struct MachineState {
     /// The volumes. The node sets them, not the worker.
     #[serde(skip)]
     pub(crate) volumes: Layout,
+    /// The restrictions that children inherit. Only the node sets and interprets them.
+    #[serde(skip)]
+    pub(crate) restrictions: Vec<u8>,
 }
 
 /// The state of one vCPU.
@@ -144,7 +150,7 @@ pub enum StateError {
     Msrs { call: &'static str, done: usize, asked: usize, stopped_at: u32 },
     #[error("the saved state has {state} vCPUs; the machine to restore it into has {machine}")]
     VcpuCount { state: usize, machine: usize },
-    #[error("the machine state has version {version}; this farfork reads versions 1 and 2")]
+    #[error("the machine state has version {version}; this farfork reads versions 1 to 4")]
     UnknownVersion { version: u16 },
     #[error("the machine state was written by a build with different KVM structure sizes")]
     ForeignLayout,
@@ -193,14 +199,17 @@ impl MachineState {
         let encoded = match self.version() {
             VERSION => postcard::to_vec(&(VERSION, SIZES, self)),
             VERSION_WITH_VOLUMES => postcard::to_vec(&(VERSION_WITH_VOLUMES, SIZES, self, &self.volumes.mounts)),
-            version => postcard::to_vec(&(version, SIZES, self, &self.volumes)),
+            VERSION_WITH_LAYOUT => postcard::to_vec(&(VERSION_WITH_LAYOUT, SIZES, self, &self.volumes)),
+            version => postcard::to_vec(&(version, SIZES, self, &self.volumes, &self.restrictions)),
         };
         encoded.expect("plain data")
     }
 
     /// Returns the lowest version that can hold the state. The content must determine it, because it is part of an image's digest.
     fn version(&self) -> u16 {
-        if self.volumes == Layout::default() {
+        if !self.restrictions.is_empty() {
+            VERSION_WITH_RESTRICTIONS
+        } else if self.volumes == Layout::default() {
             VERSION
         } else if self.volumes == Layout::packed(self.volumes.mounts.clone()) {
             VERSION_WITH_VOLUMES
@@ -216,7 +225,7 @@ impl MachineState {
     pub fn decode(bytes: &[u8]) -> Result<Self, StateError> {
         let malformed = |source| StateError::Malformed { source };
         let (version, rest) = postcard::take_from_bytes::<u16>(bytes).map_err(malformed)?;
-        if !(VERSION..=VERSION_WITH_LAYOUT).contains(&version) {
+        if !(VERSION..=VERSION_WITH_RESTRICTIONS).contains(&version) {
             return Err(StateError::UnknownVersion { version });
         }
         let (sizes, rest) = postcard::take_from_bytes::<Sizes>(rest).map_err(malformed)?;
@@ -228,8 +237,14 @@ impl MachineState {
             let mounts;
             (mounts, rest) = postcard::take_from_bytes(rest).map_err(malformed)?;
             state.volumes = Layout::packed(mounts);
-        } else if version == VERSION_WITH_LAYOUT {
+        } else if version >= VERSION_WITH_LAYOUT {
             (state.volumes, rest) = postcard::take_from_bytes(rest).map_err(malformed)?;
+        }
+        if version == VERSION_WITH_RESTRICTIONS {
+            (state.restrictions, rest) = postcard::take_from_bytes(rest).map_err(malformed)?;
+        }
+        if state.restrictions.len() > RESTRICTIONS_SIZE_MAX {
+            return Err(StateError::OutOfRange { what: "list of restrictions" });
         }
         // A state has only one encoding, since images are known by their digests.
         if !state.volumes.is_valid() || version != state.version() {
@@ -349,6 +364,7 @@ pub(crate) fn capture(core: &Core) -> Result<MachineState, StateError> {
     let irqchips: Result<Vec<_>, _> = IRQCHIPS.iter().map(|chip_id| core.vm.irqchip(*chip_id)).collect();
     Ok(MachineState {
         volumes: Layout::default(),
+        restrictions: Vec::new(),
         tsc_khz: core.cpu.profile.tsc_khz,
         vcpus: vcpus?,
         pit: core.vm.pit()?,
@@ -428,6 +444,7 @@ mod tests {
         };
         let state = MachineState {
             volumes: Layout::default(),
+            restrictions: Vec::new(),
             tsc_khz: u32::MAX,
             vcpus: vec![vcpu; usize::from(vcpus)],
             pit: kvm_pit_state2::default(),

@@ -262,6 +262,18 @@ fn killed_zygote_kills_its_workers_and_is_restarted() {
 }
 
 #[test]
+fn restrictions_are_in_the_manifest_of_only_the_image_that_was_frozen_with_them() {
+    let pool = pool();
+    let parent = fork(&pool, &image(&pool, class(64, 1), 100), 1).remove(0);
+    let restricted = parent.freeze_with(b"lists".to_vec()).unwrap().image;
+    assert_eq!(vm::image::restrictions_of(restricted.manifest().unwrap().head()), b"lists");
+
+    let child = fork(&pool, &restricted, 1).remove(0);
+    check(&child, 100, 7);
+    assert!(child.freeze().unwrap().image.restrictions().is_empty());
+}
+
+#[test]
 fn workers_do_not_inherit_ksm() {
     let has_mergeable_memory = |process: &str| {
         let maps = std::fs::read_to_string(format!("/proc/{process}/smaps")).unwrap();
