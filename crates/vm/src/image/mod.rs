@@ -43,6 +43,7 @@ mod provisional;
 mod region;
 mod resident;
 pub mod save;
+pub(crate) mod unchanged;
 mod volumes;
 pub mod wire;
 

@@ -40,11 +40,14 @@ pub struct Policy {
     pub early_bytes: Option<u64>,
     /// Whether images may have loose pages.
     pub allows_loose_pages: bool,
+    /// Whether the pages of the faults that the node has served are compared with the last image. It is always on with KVM.
+    pub compares_faulted_pages: bool,
 }
 
 impl Policy {
     /// The policy for images that can be forked without userfaultfd.
-    pub const PLAIN: Self = Self { slack_bytes: 16 << 20, early_bytes: None, allows_loose_pages: false };
+    pub const PLAIN: Self =
+        Self { slack_bytes: 16 << 20, early_bytes: None, allows_loose_pages: false, compares_faulted_pages: false };
 }
 
 impl Default for Policy {

@@ -26,6 +26,7 @@ use crate::disk::Disk;
 use crate::image::assembly::{Assembly, AssemblyError, Incomplete, Inputs};
 use crate::image::changes::Changes;
 use crate::image::copier_link::CopierLink;
+use crate::image::unchanged::{Copying, drop_unchanged};
 use crate::image::{Image, ImageRegion, check_map};
 use crate::machine::{FreezeReport, Frozen};
 use crate::memfd;
@@ -184,12 +185,13 @@ impl Jailed {
         drop(sockets);
 
         let reported = checked.and_then(|checked| Ok((self.read_changes(&changes_file, checked.changes_len)?, checked)));
-        let (changes, mut checked) = reported.inspect_err(|_| {
+        let (mut changes, mut checked) = reported.inspect_err(|_| {
             // The worker may already have written to the layers, and must not keep that memory.
             for layer in &layers {
                 memfd::empty(layer).unwrap_or_default();
             }
         })?;
+        self.drop_unchanged_pages(&mut changes, rest, &layers);
         checked.report.dirty_pages = changes.iter().map(|changes| changes.written.len()).sum();
 
         let inputs = Inputs {
@@ -201,6 +203,28 @@ impl Jailed {
             policy: self.inner.policy,
         };
         Ok((checked, Arc::new(Assembly::new(inputs))))
+    }
+
+    /// Removes the pages from `changes` that only look written, because the node has served their faults.
+    fn drop_unchanged_pages(&self, changes: &mut [Changes], rest: &Rest, layers: &[File]) {
+        // The page file is given up after a freeze, so all pages that are mapped from it must be replaced.
+        if !self.inner.policy.compares_faulted_pages || self.last.lock().page_file.is_some() {
+            return;
+        }
+        let Some(tracker) = self.worker.tracker() else { return };
+
+        for (region, changes) in (0u8..).zip(changes) {
+            let index = usize::from(region);
+            // The guest runs, so its faults must not wait for the comparison.
+            let faulted = tracker.lock_faulted()[index].clone();
+            let copying = Copying { copier: &rest.copier, region, layer: &layers[index] };
+            let changed = drop_unchanged(&mut changes.written, &faulted, &rest.previous[index], &copying);
+
+            let mut faulted = tracker.lock_faulted();
+            for page in changed {
+                faulted[index].remove(page..page + 1);
+            }
+        }
     }
 
     fn read_changes(&self, file: &File, len: u64) -> Result<Vec<Changes>, PoolError> {

@@ -309,6 +309,7 @@ impl Pool {
         let policy = Policy {
             early_bytes: settings.policy.early_bytes.filter(|_| host.can_start_early()),
             allows_loose_pages: settings.policy.allows_loose_pages && host.can_track_writes(),
+            compares_faulted_pages: settings.policy.compares_faulted_pages || host.backend() == crate::Backend::Kvm,
             ..settings.policy
         };
         let inner = Arc::new(Inner {

@@ -90,7 +90,10 @@ impl Placer {
             }
 
             let mut faults = Vec::new();
-            self.tracker.watch.read(|address| faults.extend(self.tracker.locate(address))).map_err(|error| failed(&error))?;
+            self.tracker
+                .watch
+                .read(|address| faults.extend(self.tracker.record_fault(address)))
+                .map_err(|error| failed(&error))?;
             faults.dedup();
             for (region, extent) in faults {
                 self.serve_fault(region, extent)?;

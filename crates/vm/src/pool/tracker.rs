@@ -21,6 +21,8 @@ pub(super) struct Tracker {
     /// For each region, the extents that still get the loose pages of the image that the machine was forked from. Locked while
     /// such pages are placed.
     lazy: Mutex<Vec<PageSet>>,
+    /// For each region, the pages whose faults the node has served, and that are not known to have changed since.
+    faulted: Mutex<Vec<PageSet>>,
     is_tracking: AtomicBool,
 }
 
@@ -33,6 +35,7 @@ impl Tracker {
         (starts.len() == sizes.len()).then(|| Self {
             watch,
             lazy: Mutex::new(vec![PageSet::default(); starts.len()]),
+            faulted: Mutex::new(vec![PageSet::default(); starts.len()]),
             regions: starts.into_iter().zip(sizes).collect(),
             is_tracking: AtomicBool::new(false),
         })
@@ -58,6 +61,10 @@ impl Tracker {
         self.lazy.lock()
     }
 
+    pub(super) fn lock_faulted(&self) -> MutexGuard<'_, Vec<PageSet>> {
+        self.faulted.lock()
+    }
+
     /// Has the kernel track writes to these extents from the next freeze on.
     pub(super) fn track_writes(&self, region: usize, extents: &Range<u32>) -> io::Result<()> {
         // Lazy extents are tracked already, except where the worker has mapped another file, such as its disk cache. Registering
@@ -81,12 +88,16 @@ impl Tracker {
         HostAddress(self.regions[region].0.0 + usize_of(offset))
     }
 
-    /// Returns the region and the extent at an address in the worker.
-    pub(super) fn locate(&self, address: HostAddress) -> Option<(u8, ExtentIndex)> {
-        (0..).zip(&self.regions).find_map(|(region, (start, bytes))| {
+    /// Records a page fault at an address in the worker, and returns its region and extent.
+    pub(super) fn record_fault(&self, address: HostAddress) -> Option<(u8, ExtentIndex)> {
+        let (region, offset) = (0u8..).zip(&self.regions).find_map(|(region, (start, bytes))| {
             let offset = address.0.checked_sub(start.0).map(|offset| offset as u64).filter(|offset| offset < bytes)?;
-            Some((region, ExtentIndex(u32::try_from(offset / EXTENT_SIZE).ok()?)))
-        })
+            Some((region, offset))
+        })?;
+
+        let page = offset / types::PAGE_SIZE;
+        self.faulted.lock()[usize::from(region)].insert(page..page + 1);
+        Some((region, ExtentIndex(u32::try_from(offset / EXTENT_SIZE).ok()?)))
     }
 }
 

@@ -270,6 +270,41 @@ fn reading_loose_pages_does_not_count_towards_the_memory_limit() {
 }
 
 #[test]
+fn faulted_pages_that_are_unchanged_are_not_frozen() {
+    let policy = Policy { slack_bytes: MIB, compares_faulted_pages: true, ..Policy::default() };
+    let pool = Pool::open(host(), Settings { policy, ..settings() }).unwrap();
+    if !is_supported(pool.host().can_track_writes()) {
+        return;
+    }
+    let parent = filled_machine(&pool);
+    freeze(&parent);
+    for number in 0..HEAP_PAGES / 16 {
+        fill(&parent, 16 * number, 1, 9);
+    }
+    let branch = freeze(&parent);
+    assert!(branch.regions()[0].loose_page_count() > 400);
+
+    // Writing the same content leaves what a read leaves on KVM. Every tenth page really changes.
+    let child = fork(&pool, &branch, 1).remove(0);
+    let epoch_of = |number: u64| if number.is_multiple_of(10) { 10 } else { 9 };
+    for number in 0..200 {
+        fill(&child, 16 * number, 1, epoch_of(number));
+    }
+    let first = child.freeze().unwrap();
+    assert!((20..120).contains(&first.report.dirty_pages), "{:?}", first.report);
+
+    // A page that was left out is found once it changes.
+    child.wait_for_rebase();
+    fill(&child, 16 * 5, 1, 11);
+    let grandchild = fork(&pool, &freeze(&child), 1).remove(0);
+    for number in 0..200 {
+        let first = PageIndex(probe::first_work_page().0 + 16 * number);
+        let epoch = if number == 5 { 11 } else { epoch_of(number) };
+        assert_eq!(grandchild.call(0, Command::Verify { first, count: 1, epoch }).unwrap()[0], 0, "page {number}");
+    }
+}
+
+#[test]
 fn pages_that_a_booted_machine_has_freed_and_reused_are_kept() {
     let pool = pool_in(Jail::without([Mechanism::Seccomp]));
     let parent = pool.boot_probe(class(16, 1), new_id()).unwrap();

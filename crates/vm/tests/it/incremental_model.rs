@@ -26,7 +26,8 @@ const TEMPLATE_PAGES: u64 = 2500;
 const MACHINES_MAX: usize = 4;
 
 /// Thresholds at which a small machine takes every path.
-const POLICY: Policy = Policy { slack_bytes: 256 << 10, early_bytes: Some(4 << 20), allows_loose_pages: true };
+const POLICY: Policy =
+    Policy { slack_bytes: 256 << 10, early_bytes: Some(4 << 20), allows_loose_pages: true, compares_faulted_pages: true };
 
 /// The expected content of a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
