@@ -46,6 +46,7 @@ impl KvmEngine {
     ) -> Result<ImageFacts, EngineError> {
         progress(Stage::Load);
         let (class, disk) = self.open_root(spec, tenant)?;
+        let restrictions = self.inherited_restrictions(&spec.root)?;
         let memory = linux::memory(class).map_err(|error| linux_error(&spec.kernel, &error))?;
         let (kernel, initrd) = (open("kernel", &spec.kernel)?, open("initrd", &spec.initrd)?);
         let mut command_line = linux::base_command_line(class, self.pool.host().emulates_ring_0());
@@ -65,7 +66,9 @@ impl KvmEngine {
         // Create the link first, so that a node without a guest network fails at once rather than after a half-minute
         // boot.
         let network = spec.network.then(|| self.network.as_ref().ok_or_else(no_guest_network)).transpose()?;
-        let plug = network.map(|network| network.connect(Some(&Rules::default()), None)).transpose()?;
+        let lists = crate::egress::decode(&restrictions).unwrap_or_default();
+        let rules = Rules::of(&lists).unwrap_or_else(|_| Rules::deny_all());
+        let plug = network.map(|network| network.connect(Some(&rules), None)).transpose()?;
         progress(Stage::Boot);
         let id = MachineId::from_uuid(Uuid::now_v7());
         let parent = self.pool.boot_linux(class, id, memory, Some(disk), start).map_err(pool_error)?;
@@ -84,12 +87,18 @@ impl KvmEngine {
         template::close_gate(&parent, spec.rules, spec.deadline)?;
 
         progress(Stage::Freeze);
-        let image = parent.freeze().map_err(pool_error)?.image;
+        let image = parent.freeze_with(restrictions).map_err(pool_error)?.image;
         drop(parent);
 
         progress(Stage::Record);
         self.record(&image)?;
         self.keep(KnownImage::new(image, tenant.clone(), None))
+    }
+
+    /// Returns the restrictions of the image whose disk is booted again, such as a snapshot that is forked at another size.
+    fn inherited_restrictions(&self, root: &Root) -> Result<Vec<u8>, EngineError> {
+        let Root::Machine(id) = root else { return Ok(Vec::new()) };
+        Ok(self.running(*id)?.jailed.image().map(|image| image.restrictions().to_vec()).unwrap_or_default())
     }
 
     /// Forks a trial child and records which memory it touches (the working set) and which code it runs. This also checks that
