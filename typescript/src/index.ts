@@ -4,7 +4,7 @@ export type { components, paths } from "./api.js";
 export type { BuildOptions, DeriveOptions, Login, SourceOptions } from "./builds.js";
 export { Client } from "./client.js";
 export type { ForkOptions, PrepareOptions, SecretOptions, UsageOptions } from "./client.js";
-export { CommandError, ConflictError, FarforkError } from "./errors.js";
+export { CommandError, ConflictError, FarforkError, IncompleteError } from "./errors.js";
 export type { EventsOptions } from "./events.js";
 export { Group } from "./group.js";
 export type { CopyOptions } from "./group.js";

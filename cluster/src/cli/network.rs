@@ -88,7 +88,7 @@ enum Command {
     },
     /// Take a running machine off a private network
     ///
-    /// The machine keeps its address, its other networks and its internet access.
+    /// The machine keeps its address and its other networks. If only this network gave it internet access, it loses that.
     #[command(after_help = "Example:\n  farfork network disconnect shop app")]
     Disconnect {
         /// Name of the network

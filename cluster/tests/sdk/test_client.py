@@ -255,6 +255,10 @@ def test_history() -> None:
                 parent.merge(other)
             assert raised.value.conflicts == {"/note": "content"}
             assert f"-base\n+{one.id}" in parent.diff(saved, patch=True).patch
+            other.run("mkdir /empty", user="root")
+            with pytest.raises(farfork.IncompleteError) as incomplete:
+                other.diff(patch=True)
+            assert list(incomplete.value.paths) == ["/empty"] and other.id in incomplete.value.result.patch
             assert one.claim("mail")
             one.record("mail", "sent")
             assert not (lost := other.claim("mail")) and (lost.machine, lost.result) == (one.id, "sent")

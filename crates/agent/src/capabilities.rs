@@ -49,8 +49,6 @@ pub struct Capabilities {
     pub confinement: bool,
     /// Kept output of named programs, and a restart of the template's commands with a fork's variables.
     pub program_inputs: bool,
-    /// Search domains for DNS.
-    pub search_domains: bool,
 }
 
 impl Capabilities {
@@ -79,7 +77,6 @@ impl Capabilities {
             complete_copies: revision >= 13,
             confinement: revision >= 13,
             program_inputs: revision >= 13,
-            search_domains: revision >= 13,
         }
     }
 }

@@ -122,7 +122,8 @@ pub enum ToAgent {
     Image(ImageDefaults),
     /// Like [`ToAgent::Exec`], but the user and directory default to the container image's.
     ExecAsImage(Exec),
-    /// Like [`ToAgent::Get`], but omits the holes of sparse files.
+    /// Like [`ToAgent::Get`], but omits the holes of sparse files. From revision 13 on, the archive has hard links and extended
+    /// attributes, and a [`FromAgent::Warning`] names each file that it lacks.
     GetSparse {
         /// The file or directory to pack.
         path: String,
@@ -239,6 +240,11 @@ pub enum ToAgent {
     HoldVolumes,
     /// Turns this connection into a tunnel to the guest's ports, after [`FromAgent::Done`].
     Tunnel,
+    /// Like [`ToAgent::Get`], but with hard links, extended attributes, pipes and devices, as Docker's archives have them.
+    GetLinked {
+        /// The file or directory to pack.
+        path: String,
+    },
 }
 
 /// The name of a connection. The host chooses it, because a rollback would make the guest repeat its names.

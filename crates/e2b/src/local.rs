@@ -167,7 +167,7 @@ pub(crate) async fn write(guest: &mut Agent, order: &ToAgent, content: impl Asyn
     Ok(guest::write_file(guest, order, content).await?)
 }
 
-/// Reads the environment variables of a sandbox. They are stored in the guest, so that forks, snapshots and paused machines
+/// Reads the environment variables of a sandbox. They are stored in the guest, so that forks and paused machines
 /// keep them, and the cluster's log never sees them.
 pub(crate) async fn variables(guest: &mut Agent) -> Result<BTreeMap<String, String>, Refusal> {
     let bytes = guest::variables(guest).await?;

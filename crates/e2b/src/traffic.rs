@@ -73,7 +73,8 @@ pub(crate) async fn target(
     }
     let asked: FileQuery = query(uri)?;
     asked.check_time()?;
-    let among = |all: Vec<Found>| all.into_iter().map(Sandbox::from).find(|sandbox| asked.is_signed_by(sandbox, method));
+    let among =
+        |all: Vec<Found>| all.into_iter().map(Sandbox::from).find(|sandbox| asked.is_signed_by(gateway, sandbox, method));
     let _turn = gateway.searches.0.acquire().await;
     let signer = match among(gateway.services.locator.find_here(None)?) {
         Some(signer) => signer,
@@ -107,7 +108,7 @@ async fn reach(gateway: &Arc<Gateway>, Target { id, port }: Target, request: Req
     if port == ENVD && request.uri().path() == "/health" {
         return sandbox.node.map(|_| StatusCode::NO_CONTENT.into_response()).ok_or_else(Refusal::gone);
     }
-    check_token(&sandbox, port, &request)?;
+    check_token(gateway, &sandbox, port, &request)?;
     if sandbox.node.is_none() && sandbox.settings.resumes {
         let lifetime_ms = sandbox.record.terms.lifetime_ms.max(Some(lifetime_ms(DEFAULT_LIFETIME_S)));
         sandbox = gateway
@@ -138,21 +139,27 @@ async fn reach(gateway: &Arc<Gateway>, Target { id, port }: Target, request: Req
     }
 }
 
-fn check_token(sandbox: &Sandbox, port: u16, request: &Request) -> Result<(), Refusal> {
-    let shows = |name: &str, token: String| secrets_equal(header_text(request.headers(), name), &token);
+fn check_token(gateway: &Gateway, sandbox: &Sandbox, port: u16, request: &Request) -> Result<(), Refusal> {
+    let shows = |name: &str, token: fn(&Sandbox, types::Digest) -> String| {
+        let given = header_text(request.headers(), name);
+        let users = gateway.services.users.submitters_of(&sandbox.record.tenant);
+        let Some(user) = users.into_iter().find(|user| secrets_equal(given, &token(sandbox, *user))) else { return false };
+        crate::access::TokenHolder::set(request, user);
+        true
+    };
     match port {
-        ENVD | INTERPRETER if shows(ACCESS_TOKEN, sandbox.access_token()) => Ok(()),
+        ENVD | INTERPRETER if shows(ACCESS_TOKEN, Sandbox::access_token) => Ok(()),
         // For `/contexts`, SDKs send the traffic token but not the access token, so accept the traffic token here.
-        INTERPRETER if request.uri().path().starts_with("/contexts") && shows(TRAFFIC_TOKEN, sandbox.traffic_token()) => Ok(()),
+        INTERPRETER if request.uri().path().starts_with("/contexts") && shows(TRAFFIC_TOKEN, Sandbox::traffic_token) => Ok(()),
         ENVD if request.uri().path() == "/files" => {
             let asked: FileQuery = query(request.uri())?;
             asked.check_time()?;
-            if asked.is_signed_by(sandbox, request.method()) { Ok(()) } else { Err(files::bad_signature()) }
+            if asked.is_signed_by(gateway, sandbox, request.method()) { Ok(()) } else { Err(files::bad_signature()) }
         }
         ENVD | INTERPRETER => {
             Err(Refusal::new(StatusCode::UNAUTHORIZED, "X-Access-Token is missing, or invalid for this sandbox"))
         }
-        _ if sandbox.settings.is_public || shows(TRAFFIC_TOKEN, sandbox.traffic_token()) => Ok(()),
+        _ if sandbox.settings.is_public || shows(TRAFFIC_TOKEN, Sandbox::traffic_token) => Ok(()),
         _ => Err(Refusal::new(StatusCode::FORBIDDEN, "E2b-Traffic-Access-Token is missing, or invalid for this sandbox")),
     }
 }

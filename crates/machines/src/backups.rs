@@ -111,7 +111,7 @@ impl MachineBackups {
         let event = Event { id: checkpoint, message, ..history::event(EventKind::Checkpoint, id, None) };
         let history = history::with_event(&history_in(&record), event);
         record.history = None;
-        Ok(Some(Staged { encoded: encode(&history, Some(&record)), record }))
+        Ok(Some(Staged { encoded: encode(&history, Some(&record), false), record }))
     }
 
     /// Like [`Self::stage`], for a machine of this node. The record has its history.

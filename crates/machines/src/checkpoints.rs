@@ -67,7 +67,7 @@ struct WithRecord {
     record: Record,
 }
 
-fn encode(history: &History, record: Option<&Record>, has_ended: bool) -> Secret {
+pub(crate) fn encode(history: &History, record: Option<&Record>, has_ended: bool) -> Secret {
     serde_json::to_string(&Encoded { history, record, has_ended }).expect("a history and a record serialize to JSON").into()
 }
 
@@ -372,9 +372,10 @@ impl Checkpoints {
     /// Returns what the children of a template inherit if it holds a checkpoint: they stay in its lineage.
     pub(crate) async fn inheritance_of(&self, template: &FullName) -> Result<Option<ForkPurpose>, ClusterError> {
         let (Some(id), Ok(member)) = (names::checkpoint_id(&template.name), self.local.member()) else { return Ok(None) };
-        let saved = member.read().await?.histories.checkpoints.get(&id).and_then(|checkpoint| decode(id, checkpoint));
-        let inherited =
-            |saved: Saved| Inheritance { parent: saved.view.machine, state: id, history: saved.history, egress: None };
+        let state = member.read().await?;
+        let saved = state.histories.checkpoints.get(&id).and_then(|checkpoint| decode(id, checkpoint));
+        let egress = record_in(&state, id).map(|record| record.egress_lists());
+        let inherited = |saved: Saved| Inheritance { parent: saved.view.machine, state: id, history: saved.history, egress };
         Ok(saved.filter(|saved| saved.tenant == template.tenant).map(|saved| ForkPurpose::Branch(inherited(saved).into())))
     }
 

@@ -168,8 +168,13 @@ impl Rollbacks {
             let (machine, state) = (this.local.machine(id)?, this.local.member()?.read().await?);
             check_own(&machine, "roll back")?;
             let last = machine.history.events.iter().rfind(|event| event.kind == EventKind::Checkpoint);
-            let wanted =
-                checkpoint.or(last.map(|event| event.id.to_string())).ok_or_else(|| no_default_checkpoint(&state, id))?;
+            let mut default = last.map(|event| event.id);
+            if !machine.is_live() {
+                // The checkpoint of a restored backup is not in the machine's history.
+                let is_restored = |saved: &Saved| saved.view.message.as_deref() == Some(api::rules::BACKUP_MESSAGE);
+                default = default.max(checkpoints_of(&state, id).rfind(is_restored).map(|saved| saved.view.id));
+            }
+            let wanted = checkpoint.or(default.map(|id| id.to_string())).ok_or_else(|| no_default_checkpoint(&state, id))?;
             let saved = find_checkpoint(&state, &caller, &wanted)?;
             check_lineage(id, &machine.history, &saved)?;
             let _name = match machine.is_live() {

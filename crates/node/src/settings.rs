@@ -45,6 +45,8 @@ pub struct MachineSettings {
     pub(crate) terms: Arc<Terms>,
     pub(crate) lifetime: Option<Duration>,
     pub(crate) rules: Option<Rules>,
+    /// The allow and deny lists that children without a network inherit.
+    pub(crate) offline_egress: Option<Egress>,
     pub(crate) ports: Vec<Ports>,
     /// The volumes of `terms`, once they have been opened.
     pub(crate) volumes: Vec<Volume>,
@@ -70,6 +72,19 @@ pub struct MachineSettings {
     pub inheritance: Option<Arc<Inheritance>>,
     /// Whether the child replaces a machine, in a rollback or a move.
     pub is_replacement: bool,
+    /// Whether the children have a way out only because of their private networks.
+    pub is_way_out_borrowed: bool,
+}
+
+/// A machine's access to the outside.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WayOut {
+    /// It has none.
+    None,
+    /// It has one while it is on a private network that is not internal.
+    Borrowed,
+    /// It has one on whichever networks it is.
+    Own,
 }
 
 /// The machine after which a guest is named on its private networks: itself, or the original of a group's copy.
@@ -122,6 +137,9 @@ pub struct Record {
     pub vcpus: u8,
     /// Whether the machine has a way out into the guest network.
     pub is_connected: bool,
+    /// Whether the machine has that way out only while it is on a private network that is not internal.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_way_out_borrowed: bool,
     /// The machine's address on the private networks of `terms`. It keeps that when it leaves them all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub private_address: Option<Ipv4Addr>,
@@ -155,6 +173,13 @@ pub struct Record {
 }
 
 impl Record {
+    /// Returns the machine's allow and deny lists, which may be empty.
+    #[must_use]
+    pub fn egress_lists(&self) -> Egress {
+        let rules = self.terms.egress.as_ref().or(self.offline_egress.as_ref());
+        Egress { headers: BTreeMap::new(), ..rules.cloned().unwrap_or_default() }
+    }
+
     /// Returns the private memory that the machine may use after a resume or a move, from an image with `ram_bytes` of data.
     ///
     /// That image holds what the machine has written, so the whole limit would start again each time. As after a freeze, the two
@@ -228,6 +253,7 @@ impl MachineSettings {
             rules: egress.as_ref().map(Rules::of).transpose()?,
             ports: publish.iter().map(|text| text.parse()).collect::<Result<_, _>>()?,
             terms: Arc::new(terms),
+            offline_egress: None,
             volumes: Vec::new(),
             written_volumes: Vec::new(),
             private_addresses: Arc::default(),
@@ -240,6 +266,7 @@ impl MachineSettings {
             purpose: Purpose::User,
             inheritance: None,
             is_replacement: false,
+            is_way_out_borrowed: false,
         })
     }
 

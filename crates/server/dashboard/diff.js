@@ -22,14 +22,17 @@ export function diffTab(root, _cluster, id, signal) {
     body.replaceChildren(empty("Comparing…"));
     try {
       /** @type {Wire.Diff} */
-      const { changes, effects } = await json("diffs", signal, { new: id, patch: true, paths: path.value ? [path.value] : [] });
+      const { changes, effects, incomplete = {} } = await json("diffs", signal, { new: id, patch: true, paths: path.value ? [path.value] : [] });
       const cut = changes.length > CHANGES_MAX ? ` The first ${CHANGES_MAX} are shown; enter a path to see others.` : "";
+      const listed = new Set(changes.map((change) => change.path));
+      const missing = Object.entries(incomplete).filter(([other]) => !listed.has(other));
       let lines = 0;
       const isExpanded = (/** @type {Wire.Change} */ { patch = "" }) => (lines += patch.split("\n").length) < EXPANDED_LINES;
       body.replaceChildren();
       render(
         body,
         h("p", "muted", `${count(changes.length, "change")} since the machine was forked.${cut}`),
+        missing.map(([other, cause]) => h("p", "notice warn", `${other} is not compared: ${cause}.`)),
         changes.slice(0, CHANGES_MAX).map((change) => changeItem(change, isExpanded(change))),
         effectsTable(effects),
       );
@@ -55,7 +58,7 @@ function changeItem({ path, change, old, new: now, patch }, isExpanded) {
     h("span", "mono grow", path),
     h("span", "muted", mode || (file?.kind === "file" ? bytes(file.size_bytes) : file?.kind)),
   ];
-  if (!patch) return h("div", "item", h("div", "summary", summary));
+  if (!patch?.includes("\n@@ ")) return h("div", "item", h("div", "summary", summary));
   const item = h("details", { class: "item", open: isExpanded }, h("summary", "summary", summary));
   item.addEventListener("toggle", () => item.append(patchLines(patch)), { once: true });
   return item;

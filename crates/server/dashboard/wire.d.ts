@@ -119,7 +119,7 @@ declare namespace Wire {
   };
   type File = { kind: string; mode: number; size_bytes: number };
   type Change = { path: string; change: string; old: File | null; new: File | null; patch?: string };
-  type Diff = { changes: Change[]; effects: Effect[] };
+  type Diff = { changes: Change[]; effects: Effect[]; incomplete?: Record<string, string> };
   type HistoryEvent = { id: string; kind: string; machine: string; unix_ms: number; source?: string; message?: string };
   type History = {
     events: HistoryEvent[];

@@ -233,7 +233,7 @@ impl Sink {
         let Some(path) = path.filter(|path| path != Path::new("-")) else { return Ok(Self::Stdout) };
         let opened = Destination::of(&path).and_then(|destination| match destination {
             Destination::Stream(stream) => Ok(stream),
-            Destination::Path(file) => File::create(file),
+            Destination::Path(file) => crate::cli::destination::create_private(&file),
         });
         match opened {
             Ok(file) => Ok(Self::File(path, file)),

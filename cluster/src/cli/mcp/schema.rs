@@ -213,7 +213,7 @@ pub(super) enum Tool {
     ListNetworks {},
     /// Removes a private network that has no running or paused members.
     RemoveNetwork { name: String },
-    /// Replaces the private networks of a running machine. Their members must run on its node. Its internet access stays as it is.
+    /// Replaces the private networks of a running machine. Their members must run on its node. It gains no internet access, and loses that of the networks that it leaves.
     SetNetworks {
         machine: String,
         /// All networks that the machine is to be on; empty to leave them.

@@ -275,7 +275,7 @@ fn down_saves_machines_in_place_and_up_resumes_them() {
     local.request("node-1", &["fork", "--guest", "probe", "--ram", "16MiB", "--name", "work"]);
     let place = || {
         let shown: Value = serde_json::from_str(&local.request("node-2", &["show", "work", "--output=json"])).unwrap();
- let machine = &shown["machine"];
+        let machine = &shown["machine"];
         (machine["id"].clone(), machine["node"].clone(), machine["state"].clone())
     };
     let before = place();

@@ -84,10 +84,12 @@ fn real_running_machine_joins_and_leaves_networks() {
         run(node, "network disconnect back app");
         assert_eq!(db.value("resolve('app')"), "");
         app.assert_reach(&address_of(&db), ECHO_PORT, &[Protocol::Tcp], false, "a network that it has left");
+        assert_eq!(app.value("outside.send()"), "echo");
         assert!(run(node, "network disconnect front app")["address"].is_null());
+        app.assert_reach(PUBLIC, ECHO_PORT, &[Protocol::Tcp], false, "after it has left the network that gave it a way out");
 
         assert_eq!(run(node, "network connect back app --alias new")["address"], address.as_str());
-        assert_eq!(app.value("reader.send(), outside.send()"), "echo echo");
+        assert_eq!(app.value("reader.send()"), "echo");
         assert_eq!(db.value("resolve('old_name.1')"), "");
 
         let router = router_of(world.cluster.node(host)).unwrap();
@@ -98,7 +100,26 @@ fn real_running_machine_joins_and_leaves_networks() {
         node.json(&["pause", &app.id]);
         node.json(&["resume", &app.id]);
         assert_eq!(db.value("resolve('new')"), address, "after a pause");
+
+        let copies = run(node, "network branch back");
+        let copy = &copies["copies"][0];
+        let is_app = |member: &&Value| member["address"] == address.as_str();
+        let twin = copy["members"].as_array().unwrap().iter().find(is_app).unwrap()["machine"].as_str().unwrap();
+        let copied = copy["network"].as_str().unwrap();
+        run(node, &format!("network disconnect {copied} {twin}"));
+        node.json(&["pause", &app.id]);
+        assert_eq!(refusal(node, &format!("network connect back {twin}")), "REFUSED", "a paused member keeps its address");
+        node.json(&["resume", &app.id]);
+        run(node, &format!("network kill {copied}"));
+        node.json(&["kill", twin]);
         run(node, "network kill back");
+    }
+
+    for (flags, keeps_way_out) in [("--join front", false), ("--join front --network", true)] {
+        let member = world.fork(flags).id;
+        node.json(&["pause", &member]);
+        node.json(&["resume", &member]);
+        assert_eq!(run(node, &format!("network disconnect front {member}"))["has_way_out"], keeps_way_out, "{flags}");
     }
 }
 

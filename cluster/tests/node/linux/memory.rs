@@ -55,11 +55,16 @@ fn real_memory_limit_holds_across_pauses_and_moves() {
     let node = cluster.node(0);
     provide(node, ROOMY);
     let write = |machine: &str, file: usize| {
-        super::exec(node, machine, &format!("yes | head -c 65536 >/tmp/y; cat $(yes /tmp/y | head -n 192) >/dev/shm/{file}; sleep 1"))
+        super::exec(
+            node,
+            machine,
+            &format!("yes | head -c 65536 >/tmp/y; cat $(yes /tmp/y | head -n 192) >/dev/shm/{file}; sleep 1"),
+        )
     };
 
     for is_moved in [false, true] {
-        let [modest, greedy] = [(); 2].map(|()| only_child(&node.json(&["fork", ROOMY.name, "--memory-limit=32MiB", "--on=node-0"])));
+        let [modest, greedy] =
+            [(); 2].map(|()| only_child(&node.json(&["fork", ROOMY.name, "--memory-limit=32MiB", "--on=node-0"])));
         let renew = |machine: &str, round: usize| match is_moved {
             true => node.cli(&["move", machine, "--on", &format!("node-{}", (round + 1) % 2)]),
             false => [node.cli(&["pause", machine]), node.cli(&["resume", machine])].into_iter().next_back().unwrap(),

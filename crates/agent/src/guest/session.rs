@@ -82,6 +82,7 @@ fn serve_one<'a>(
             | ToAgent::Put { .. }
             | ToAgent::Get { .. }
             | ToAgent::GetSparse { .. }
+            | ToAgent::GetLinked { .. }
             | ToAgent::Spawn(_)
             | ToAgent::Tell { .. }
             | ToAgent::Tunnel
@@ -131,8 +132,9 @@ fn serve_one<'a>(
         ToAgent::OomKills => send(stream, &FromAgent::OomKills(guest.oom.kills())),
         ToAgent::Status { pid } => send(stream, &guest.reaper.failure_of(pid).map_or(FromAgent::Done, FromAgent::Exited)),
         ToAgent::Put { path } => files::put(stream, &path),
-        ToAgent::Get { path } => files::get(stream, &path, false),
-        ToAgent::GetSparse { path } => files::get(stream, &path, true),
+        ToAgent::Get { path } => files::get(stream, &path, files::PLAIN),
+        ToAgent::GetSparse { path } => files::get(stream, &path, files::SPARSE),
+        ToAgent::GetLinked { path } => files::get(stream, &path, files::LINKED),
         ToAgent::Spawn(spawn) => programs::spawn(guest, stream, spawn),
         ToAgent::Show(which) => programs::show(guest, stream, &which),
         ToAgent::Workload(request) => workload::serve(guest, stream, request),

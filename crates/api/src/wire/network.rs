@@ -81,7 +81,8 @@ pub struct NetworksAnswer {
 pub struct SetNetworksRequest {
     /// All networks that the machine is to be on, with its aliases; at most 8.
     pub networks: Vec<NetworkJoin>,
-    /// Whether the machine is to have internet access, within its allow and deny lists; unchanged by default.
+    /// Whether the machine is to have internet access, within its allow and deny lists. By default it gains none, and
+    /// loses access that it got with a private network once it is on none but internal ones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub has_way_out: Option<bool>,
 }

@@ -10,7 +10,7 @@ use super::lifecycle::{Lifecycle, known_lifecycle};
 use crate::rules::TEMPLATE_LABEL;
 
 /// Labels, lifetime, rate limits, volumes and network rules of machines. They survive a pause. A branch inherits the rate
-/// limits and the allow and deny lists that its request does not name.
+/// limits that its request does not name. Every copy of a machine inherits its deny list, and its allow list unless it gives one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Terms {

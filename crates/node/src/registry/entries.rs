@@ -44,6 +44,8 @@ pub struct Machine {
     pub terms: Arc<Terms>,
     /// The allow and deny lists that a machine without a network has inherited. They apply to its connected branches.
     pub offline_egress: Option<Egress>,
+    /// Whether the machine has a way out only while it is on a private network that is not internal.
+    pub is_way_out_borrowed: bool,
     /// The machine's address on the private networks of its terms. It keeps that when it leaves them all.
     pub private_address: Option<Ipv4Addr>,
     /// The machine that this one is a copy of, if it was copied with its group.
@@ -116,6 +118,7 @@ impl Machine {
             disk_bytes: self.class.disk().map(|disk| disk.bytes()),
             vcpus: self.class.vcpu_count(),
             is_connected: self.is_connected(),
+            is_way_out_borrowed: self.is_way_out_borrowed,
             offline_egress: self.offline_egress.clone(),
             private_address: self.private_address,
             original: self.original.clone(),

@@ -22,6 +22,7 @@ fn machine(id: MachineId) -> Machine {
         limit_bytes: None,
         forked_ram_bytes: None,
         offline_egress: None,
+        is_way_out_borrowed: false,
         private_address: None,
         original: None,
         claim_bytes: 1 << 20,

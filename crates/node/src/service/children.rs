@@ -221,8 +221,7 @@ impl Machines {
             (None, None) => history::of_fork(id, image.facts.digest),
         };
         let frozen = if let Origin::Machine(parent) = image.origin { Some(parent) } else { None };
-        let is_offline = !spec.network && spec.settings.terms.egress.is_none();
-        let inherited_egress = inheritance.filter(|_| is_offline).and_then(|of| of.egress.clone());
+        let inherited_egress = spec.settings.offline_egress.clone();
         let written = &spec.settings.written_volumes;
         let inherited = image.facts.volumes.iter().filter(|mount| written.iter().all(|volume| volume.mount.path != mount.path));
         let opened = written.iter().chain(&spec.settings.volumes).map(|volume| &volume.mount);
@@ -240,6 +239,7 @@ impl Machines {
             class: image.facts.class,
             terms: Arc::clone(&spec.settings.terms),
             offline_egress: was.map_or(inherited_egress, |was| was.offline_egress.clone()),
+            is_way_out_borrowed: was.map_or(spec.settings.is_way_out_borrowed, |was| was.is_way_out_borrowed),
             private_address: spec.settings.private_addresses.lock().pop(),
             original: spec.settings.original.clone(),
             volumes: inherited.chain(opened).map(Into::into).collect(),

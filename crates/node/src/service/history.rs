@@ -251,6 +251,7 @@ impl Service {
             terms.egress.clone_from(&old.terms.egress);
             terms.networks.clone_from(&old.terms.networks);
             machine.private_address = old.private_address;
+            machine.is_way_out_borrowed = old.is_way_out_borrowed;
             machine.original.clone_from(&old.original);
             (terms.lifetime_ms, terms.at_end) = (old.terms.lifetime_ms, old.terms.at_end);
             (machine.secret, machine.parent) = (old.secret.clone(), old.parent);

@@ -203,6 +203,27 @@ impl Machines {
         Ok(HeldVolumes { _connection: Some(client) })
     }
 
+    /// Has a guest write its cached changes to its persistent volumes, so that their readers get them. It goes on writing.
+    ///
+    /// # Errors
+    /// If the guest fails or takes too long.
+    pub fn sync_volumes(&self, id: MachineId) -> Result<(), EngineError> {
+        // A guest that is starting has written nothing, and one that was stopped or has ended cannot respond.
+        let is_active = |machine: &Machine| machine.is_live() && !machine.is_starting() && !machine.is_stopped;
+        let Some(machine) = self.known(id).filter(is_active) else { return Ok(()) };
+
+        // Unlike holding them, this leaves an idle volume unchanged, so that its readers share one version.
+        let stream = self.engine.connect(id).map_err(|_| AgentError::Gone);
+        let client = stream.and_then(|stream| BlockingClient::handshake(stream, FLUSH_TIMEOUT));
+        let result = match client.and_then(|mut client| old_agents::flush_volumes(&mut client, &machine)) {
+            // A program may have moved a mount point.
+            Err(AgentError::Failed(_)) => self.hold_volumes(id).map(drop),
+            result => result
+                .map_err(|error| guest_error(&format!("flushing the volumes of machine {id}"), &error, &self.console_of(id))),
+        };
+        if self.known(id).as_ref().is_some_and(is_active) { result } else { Ok(()) }
+    }
+
     pub(super) fn console_of(&self, id: MachineId) -> Vec<u8> {
         self.engine.console(id).unwrap_or_default().0
     }

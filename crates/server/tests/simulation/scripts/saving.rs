@@ -24,7 +24,7 @@ pub(super) async fn keep_checkpoints(process: Arc<Process>) -> Outcome {
         process.post::<Checkpoint>(&format!("/v1/machines/{id}/checkpoint"), request).await
     };
     let kept = async || {
-        let history: HistoryAnswer = process.get(&format!("/v1/machines/{id}/history")).await?;
+        let history: HistoryAnswer = process.get(&format!("/v1/histories/{id}")).await?;
         Ok::<_, String>(Vec::from_iter(history.checkpoints.into_iter().map(|checkpoint| checkpoint.id)))
     };
 
@@ -46,7 +46,11 @@ pub(super) async fn keep_checkpoints(process: Arc<Process>) -> Outcome {
     let child = branch(&process, id, process.host, json!({})).await?;
     process.operate(id, "adopt", json!({ "child": child })).await?;
     sleep(SETTLE).await;
-    if kept().await?.last() > before.last() { Ok(()) } else { Err("an adoption has left no checkpoint of the parent".to_owned()) }
+    if kept().await?.last() > before.last() {
+        Ok(())
+    } else {
+        Err("an adoption has left no checkpoint of the parent".to_owned())
+    }
 }
 
 /// The node that resumes a machine crashes as soon as the log has recorded the resume.
@@ -66,7 +70,8 @@ pub(super) async fn lose_the_resuming_node(world: &Arc<World>, receiver: usize) 
             }
             world.process(destination).crash();
         };
-        let (resumed, ()) = tokio::join!(operate(world, receiver, id, "resume", json!({ "on": format!("node-{destination}") })), crashing);
+        let (resumed, ()) =
+            tokio::join!(operate(world, receiver, id, "resume", json!({ "on": format!("node-{destination}") })), crashing);
         Process::start(world, destination).await;
         reach(world, "the node is back", |process| async move { is_healthy(&process).await }).await?;
         sleep(SETTLE).await;
