@@ -8,10 +8,7 @@ use std::sync::Arc;
 use agent::client::ports;
 use agent::tunnel::Reach;
 use clap::Args;
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::net::{TcpListener, TcpStream};
 
 use super::Context;
 use super::error::CliError;

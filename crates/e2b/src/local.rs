@@ -48,12 +48,12 @@ pub(crate) struct SandboxState {
 
 /// Connection to the agent, with the permit for one of the machine's streams.
 #[derive(derive_more::Deref, derive_more::DerefMut)]
-pub(crate) struct Connection(
+pub(crate) struct Connection {
     #[deref]
     #[deref_mut]
-    pub(crate) Agent,
-    pub(crate) OwnedSemaphorePermit,
-);
+    pub(crate) agent: Agent,
+    _permit: OwnedSemaphorePermit,
+}
 
 /// Sandbox that runs on this node.
 pub(crate) struct LocalSandbox {
@@ -102,7 +102,7 @@ impl LocalSandbox {
         let stream = agent_stream(Arc::clone(&self.gateway), self.sandbox.node, self.sandbox.record.id).await?;
         let mut guest = Agent::handshake(stream).await?;
         self.state.checked.get_or_try_init(|| check_revision(&mut guest)).await?;
-        Ok(Connection(guest, share))
+        Ok(Connection { agent: guest, _permit: share })
     }
 
     /// Runs a program, which must exit with status 0, and returns its output.

@@ -191,7 +191,7 @@ async fn tell(local: &LocalSandbox, method: &str, Tell { process, input, pty, si
         ("SendSignal", _) => return Err(Refusal::unsupported("signals other than SIGKILL and SIGTERM")),
         _ => return Err(Refusal::unsupported(format!("process.Process/{method}"))),
     };
-    let sent = round_trip(&mut local.short_lived().await?.0, &ToAgent::Tell { which: process.which(), what }).await;
+    let sent = round_trip(&mut local.short_lived().await?.agent, &ToAgent::Tell { which: process.which(), what }).await;
     sent.map(drop).map_err(|refusal| refusal.about(process.name()))
 }
 

@@ -10,12 +10,11 @@ use axum::response::{IntoResponse, Response};
 use hyper::upgrade::OnUpgrade;
 use machines::locator::Found;
 use serde::{Deserialize, Serialize};
-use tokio_util::io::InspectReader;
 use types::MachineId;
 
 use crate::error::query;
 use crate::files::{self, FileQuery};
-use crate::local::{Connection, LocalSandbox, variables};
+use crate::local::{LocalSandbox, variables};
 use crate::sandbox::{DEFAULT_LIFETIME_S, Sandbox, id_of, id_text, lifetime_ms, secrets_equal};
 use crate::{Gateway, Origin, Refusal, connect, filesystem, forward, header_text, processes, relay_response};
 
@@ -130,7 +129,7 @@ async fn reach(gateway: &Arc<Gateway>, Target { id, port }: Target, request: Req
     match (request.method().clone(), path.rsplit_once('/').unwrap_or_default()) {
         (Method::GET, ("", "files")) => files::download(&local, request.into_parts().0).await,
         (Method::POST, ("", "files")) => files::upload(&local, request).await,
-        (Method::GET, ("", "envs")) => Ok(Json(variables(&mut local.short_lived().await?.0).await?).into_response()),
+        (Method::GET, ("", "envs")) => Ok(Json(variables(&mut local.short_lived().await?.agent).await?).into_response()),
         (Method::POST, ("/process.Process", method)) => processes::call(local, method, connect::Call::of(request)?).await,
         (Method::POST, ("/filesystem.Filesystem", method)) => {
             filesystem::call(local, method, connect::Call::of(request)?).await

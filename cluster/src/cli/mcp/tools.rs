@@ -263,7 +263,7 @@ impl Tools<'_> {
             let paused = self.context.client.list_paused().await;
             paused.is_err_and(|error| error.body().is_one_of(&[ErrorCode::NoCluster]))
         };
-        if !self.is_standalone.get_or_init(is_standalone).await {
+        if !*self.is_standalone.get_or_init(is_standalone).await {
             terms.at_end = AtEnd::Pause;
             terms.labels.insert(KEEP_PAUSED_LABEL.to_owned(), self.arguments.keep_paused.as_secs().to_string());
         }
