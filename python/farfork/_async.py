@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
@@ -14,7 +13,7 @@ from ._compat import Self, Unpack
 from ._errors import Error
 from ._events import IDLE_TIMEOUT_S, ClusterEvent, EventCursor
 from ._http import segment
-from ._jobs import TaskResult, result_of
+from ._jobs import ResultReader, TaskResult, in_task_order
 from ._machines import BaseMachine, Terms, kill_all
 from ._methods import awaitable
 
@@ -129,15 +128,20 @@ class AsyncJob:
         self._api, self.id = via, id
 
     async def __aiter__(self) -> AsyncGenerator[TaskResult, None]:
-        """Yields results in the order in which their tasks finish."""
+        """Yields results in the order in which their tasks finish. After the last, may raise `IncompleteResultsError`."""
+        reader = ResultReader()
         async with self._api.follow(f"/v1/jobs/{self.id}/results?follow=true") as lines:
             async for line in lines:
                 if line:
-                    yield result_of(json.loads(line))
+                    yield reader.read(line)
+        reader.finish()
 
     async def results(self) -> list[TaskResult]:
         """Waits for all results, and returns them in the order of the inputs."""
-        return sorted([result async for result in self], key=lambda result: result.task)
+        with in_task_order() as results:
+            async for result in self:
+                results.append(result)
+        return results
 
     async def cancel(self) -> None:
         await self._api.call("POST", f"/v1/jobs/{self.id}/cancel")

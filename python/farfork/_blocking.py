@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import time
 from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
@@ -14,7 +13,7 @@ from ._compat import Self, Unpack
 from ._errors import Error
 from ._events import IDLE_TIMEOUT_S, ClusterEvent, EventCursor
 from ._http import Node, segment
-from ._jobs import TaskResult, result_of
+from ._jobs import ResultReader, TaskResult, in_task_order
 from ._machines import BaseMachine, Terms, kill_all
 from ._methods import blocking, complete
 
@@ -109,13 +108,17 @@ class Job:
         self._api, self.id = via, id
 
     def __iter__(self) -> Iterator[TaskResult]:
-        """Yields results in the order in which their tasks finish."""
+        """Yields results in the order in which their tasks finish. After the last, may raise `IncompleteResultsError`."""
+        reader = ResultReader()
         for line in filter(None, self._api.lines(f"/v1/jobs/{self.id}/results?follow=true")):
-            yield result_of(json.loads(line))
+            yield reader.read(line)
+        reader.finish()
 
     def results(self) -> list[TaskResult]:
         """Waits for all results, and returns them in the order of the inputs."""
-        return sorted(self, key=lambda result: result.task)
+        with in_task_order() as results:
+            results.extend(self)
+        return results
 
     def cancel(self) -> None:
         self._api.request("POST", f"/v1/jobs/{self.id}/cancel")

@@ -1,6 +1,7 @@
 /** Jobs, which run one machine per task across all nodes. */
 
 import type { SourceOptions } from "./builds.js";
+import { FarforkError } from "./errors.js";
 import type { Api, Cancellable, Schemas } from "./http.js";
 import { argumentsOf, type Command, resourceFields, type Resources } from "./terms.js";
 
@@ -47,6 +48,18 @@ export interface TaskResult {
   detail?: string | null;
 }
 
+/** Tasks have succeeded, but their output is lost or exceeds the default limit. */
+export class IncompleteResultsError extends FarforkError {
+  override name = "IncompleteResultsError";
+  /** If `Job.results` throws this, what it would have returned. */
+  results: TaskResult[] = [];
+
+  constructor(tasks: readonly number[]) {
+    const more = tasks.length > 1 ? ` and ${tasks.length - 1} more` : "";
+    super("RESULTS_MISSING", `the output of task ${tasks[0]}${more} is cut off or lost`, "set outputLimitBytes, or use this error's results");
+  }
+}
+
 /** A submitted job. It keeps running after this program exits, or stops waiting for it. */
 export class Job implements AsyncIterable<TaskResult> {
   readonly id: string;
@@ -58,15 +71,20 @@ export class Job implements AsyncIterable<TaskResult> {
     this.id = id;
   }
 
-  /** Yields results in the order in which their tasks finish. */
+  /** Yields results in the order in which their tasks finish. After the last, may throw {@link IncompleteResultsError}. */
   async *follow({ signal }: Cancellable = {}): AsyncGenerator<TaskResult> {
     const request = { path: { id: this.id }, query: { follow: true }, signal };
+    const incomplete: number[] = [];
     for await (const line of this.#api.lines("get", "/v1/jobs/{id}/results", request)) {
       if (!line) continue;
       const row = JSON.parse(line);
+      if (row.is_success && (row.is_output_lost || (row.cut_bytes && !row.is_cut_requested))) incomplete.push(row.task);
+
       const text = (name: string): string => row[name] || Buffer.from(row[`${name}_base64`] ?? "", "base64").toString();
       yield { ...row, stdout: text("stdout"), stderr: text("stderr"), is_whole: !row.cut_bytes && !row.is_output_lost };
     }
+
+    if (incomplete.length) throw new IncompleteResultsError(incomplete);
   }
 
   [Symbol.asyncIterator](): AsyncGenerator<TaskResult> {
@@ -75,8 +93,16 @@ export class Job implements AsyncIterable<TaskResult> {
 
   /** Waits for all results, and returns them in the order of the inputs. */
   async results(options: Cancellable = {}): Promise<TaskResult[]> {
-    const results = await Array.fromAsync(this.follow(options));
-    return results.sort((one, other) => one.task - other.task);
+    const results: TaskResult[] = [];
+    try {
+      for await (const result of this.follow(options)) results.push(result);
+    } catch (error) {
+      if (error instanceof IncompleteResultsError) error.results = results;
+      throw error;
+    } finally {
+      results.sort((one, other) => one.task - other.task);
+    }
+    return results;
   }
 
   async cancel(): Promise<void> {

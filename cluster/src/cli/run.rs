@@ -194,7 +194,11 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     // Read inputs before installing the Ctrl-C handler, so that Ctrl-C still interrupts a blocked read of stdin.
     let sizes = Sizes { memory_bytes: arguments.ram, vcpus: arguments.vcpus, disk_bytes: arguments.disk };
     let mut request = request_of(arguments)?;
-    to.allows_cuts = request.output_limit_bytes.is_some() && request.outputs.is_empty();
+    to.allows_cuts = request.output_limit_bytes.is_some();
+    to.check_no_other_tasks(match &request.inputs {
+        api::wire::Inputs::Count(count) => *count as usize,
+        api::wire::Inputs::List(list) => list.len(),
+    })?;
 
     if limits::has_placeholders(&request.template) {
         let key = request.key.clone().unwrap_or_default();

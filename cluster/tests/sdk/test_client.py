@@ -146,6 +146,16 @@ def test_eval_times_out_even_if_the_code_ignores_the_interrupt() -> None:
         assert raised.value.code == "DEADLINE_EXCEEDED"
 
 
+def test_output_is_only_cut_off_on_request() -> None:
+    flood = "head -c $((FARFORK_TASK * 1100000)) /dev/zero | tr '\\0' x"
+    with pytest.raises(farfork.IncompleteResultsError, match="task 1") as raised:
+        client.submit("py", 2, command=flood).results()
+    assert [result.is_whole for result in raised.value.results] == [True, False]
+
+    (result,) = client.submit("py", 1, command="echo long enough", output_limit=4).results()
+    assert (result.stdout, result.is_whole) == ("long", False)
+
+
 def test_a_program_survives_the_pause_that_ends_its_run() -> None:
     with client.fork("py") as (machine,), ThreadPoolExecutor(1) as threads:
         running = threads.submit(machine.run, "echo $$ >/tmp/pid; exec sleep 900")

@@ -10,7 +10,7 @@ use agent::client::GuestError;
 use agent::protocol::{FromAgent, ToAgent};
 
 use crate::payload::Payload;
-use crate::perform::{Guest, Log};
+use crate::perform::{Guest, Log, STDERR_END_NOTE, VALUE_NOTE};
 
 /// File collection is abandoned once the guest has sent, for a single path, this many times the job's output limit.
 const FLOOD_FACTOR: u64 = 4;
@@ -73,6 +73,12 @@ impl Collection {
         }
         self.paths_done = payload.outputs.len();
     }
+}
+
+/// Returns whether the `detail` of a stored record has a note on a path that was not collected. Records have no other field for it.
+pub(crate) fn lacks_files(detail: &str) -> bool {
+    let notes = detail.split_once(STDERR_END_NOTE).map_or(detail, |(notes, _)| notes);
+    notes.contains(" are not kept: ") || notes.replace(VALUE_NOTE, "").contains(" is not kept: ")
 }
 
 /// Result of asking the guest's agent for a tar archive of one path.

@@ -18,6 +18,9 @@ const INPUT_DIRECTORY: &str = "/run";
 const INPUT_FILE: &str = "farfork-input";
 const INPUT_FILE_VARIABLE: &str = "FARFORK_INPUT_FILE";
 const SIGKILL: i32 = 9;
+/// Beginnings of the notes on a value that exceeds the output limit, and on the last bytes of truncated standard error.
+pub(crate) const VALUE_NOTE: &str = "the value is not kept";
+pub(crate) const STDERR_END_NOTE: &str = "stderr is cut off, and ended with";
 
 /// A task's output so far. It is kept apart from the connection to the agent, so the output survives if the connection is
 /// interrupted.
@@ -177,7 +180,7 @@ async fn eval(guest: &mut Guest, payload: &Payload, context: TaskContext<'_>, lo
     // The evaluated value counts against the output limit, as printed output does.
     let bytes = value.as_ref().map_or(0, String::len);
     if !log.lock().output.make_room(bytes, limit) {
-        log.note(format!("the value is not kept: its {bytes} bytes exceed the output limit"));
+        log.note(format!("{VALUE_NOTE}: its {bytes} bytes exceed the output limit"));
         value = None;
     }
     let detail = (!ok).then(|| error.chars().take(1024).collect());

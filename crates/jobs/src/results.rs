@@ -17,8 +17,9 @@ use parking_lot::Mutex;
 use types::{Epoch, NodeId, Reason};
 
 use crate::backup::Outputs;
+use crate::collect::lacks_files;
 use crate::outputs::{Attempt, OutputsResponse, Record, Store};
-use crate::payload::Payload;
+use crate::payload::{OUTPUT_BYTES, Payload};
 use crate::stopped;
 use crate::tasks::Tasks;
 pub use reader::OutputReader;
@@ -181,6 +182,9 @@ impl Results {
             if result.run.is_none() {
                 result.detail = without_record(outcome, stopped::of(state, id, task), found.absent == 0);
             }
+
+            let has_own_limit = payload.is_some_and(|payload| payload.output_limit != OUTPUT_BYTES);
+            result.is_cut_requested = has_own_limit && result.cut_bytes > 0;
             result
         });
         (results.collect(), left)
@@ -218,6 +222,7 @@ fn result(task: u32, outcome: Outcome, input: Option<String>, record: Option<Rec
     let Some(record) = record else { return result };
     (result.stdout, result.stdout_base64) = text(record.printed.stdout);
     (result.stderr, result.stderr_base64) = text(record.printed.stderr);
+    result.lacks_files = record.detail.as_deref().is_some_and(lacks_files);
     result.detail = record.detail;
     result.value = record.value;
     result.cut_bytes = record.printed.cut_bytes;

@@ -28,10 +28,10 @@ pub(in crate::cli) struct Outputs {
     /// Write results to this file, pipe or device instead of standard output
     #[arg(long, value_name = "FILE")]
     pub(in crate::cli) results: Option<PathBuf>,
-    /// Save the files that were kept from each task in DIR/TASK/
+    /// Save the files that were kept from each task in DIR/TASK/, in place of anything that is there
     #[arg(long, value_name = "DIR")]
     pub(in crate::cli) files: Option<PathBuf>,
-    /// Whether the user has asked for only the beginning of each task's output.
+    /// Whether the user has given `--output-limit`. The results say so too, unless that limit equals the default.
     #[arg(skip)]
     pub(in crate::cli) allows_cuts: bool,
 }
@@ -53,6 +53,19 @@ impl Outputs {
             Ok(_) => Ok(()),
         };
         checked.map_err(|error| failed(path, error))
+    }
+
+    /// Refuses a directory for files that has those of a task which this run lacks. They would pass for its results.
+    pub(in crate::cli) fn check_no_other_tasks(&self, tasks: usize) -> Result<(), JobError> {
+        // A directory that cannot be read is reported when it is written.
+        let entries = self.files.iter().filter_map(|directory| directory.read_dir().ok()).flatten().flatten();
+        for entry in entries {
+            let task = entry.file_name().to_str().and_then(|name| name.parse::<usize>().ok());
+            if task.is_some_and(|task| task >= tasks) && entry.path().is_dir() {
+                return Err(JobError::OtherTask { path: entry.path(), tasks });
+            }
+        }
+        Ok(())
     }
 }
 
@@ -94,6 +107,7 @@ pub(super) async fn follow(
     quiet: bool,
     timeouts: Timeouts,
 ) -> Result<ExitCode, CliError> {
+    to.check_no_other_tasks(job.job.tasks as usize)?;
     let follower = Follower::new(client, job.job.id, timeouts);
     let fetcher = to.files.map(|directory| Fetcher::start(client, job.job.id, &directory, timeouts)).transpose()?;
     let mut sink = Sink::open(to.results)?;
@@ -102,8 +116,8 @@ pub(super) async fn follow(
     let incomplete = Incomplete::default();
     let results = follower.results(job.job.tasks, |line, header| {
         incomplete.record(header);
-        if header.files_bytes > 0 {
-            fetcher.iter().for_each(|fetcher| fetcher.fetch(header.task));
+        if let Some(fetcher) = &fetcher {
+            fetcher.fetch(header, header.task);
         }
         display.borrow().aside(|| sink.write(line))
     });
@@ -134,7 +148,7 @@ pub(super) async fn follow(
     Ok(exit_code(&ended, unfetched))
 }
 
-/// Waits until a job has finished, without its results.
+/// Waits until a job has finished. Prints no results, but checks that they are complete.
 pub(super) async fn wait(job: &JobAnswer, quiet: bool, context: &Context) -> Result<ExitCode, CliError> {
     let follower = Follower::new(&context.client, job.job.id, Timeouts::default());
     let mut display = Display::start(quiet);
@@ -148,11 +162,21 @@ pub(super) async fn wait(job: &JobAnswer, quiet: bool, context: &Context) -> Res
         Output::Table if !quiet => stderr_text!("{summary}"),
         Output::Table => {}
     }
-    Ok(exit_code(&value, 0))
+
+    let incomplete = Incomplete::default();
+    if code(&value, 0) == Code::Ok {
+        let check = |_: &[u8], header: ResultHeader| {
+            incomplete.record(header);
+            Ok(())
+        };
+        follower.results_so_far(value.job.tasks, check).await?;
+    }
+    Ok(exit_code(&value, incomplete.report(false)))
 }
 
 /// Prints the results available now or, with `follows`, all results as they arrive.
 pub(super) async fn results(job: &JobAnswer, follows: bool, to: Outputs, context: &Context) -> Result<ExitCode, CliError> {
+    to.check_no_other_tasks(job.job.tasks as usize)?;
     let (client, id, timeouts) = (&context.client, job.job.id, Timeouts::default());
     let follower = Follower::new(client, id, timeouts);
     let fetcher = to.files.map(|directory| Fetcher::start(client, id, &directory, timeouts)).transpose()?;
@@ -160,8 +184,8 @@ pub(super) async fn results(job: &JobAnswer, follows: bool, to: Outputs, context
     let incomplete = Incomplete::default();
     let take = |line: &[u8], header: ResultHeader| {
         incomplete.record(header);
-        if header.files_bytes > 0 {
-            fetcher.iter().for_each(|fetcher| fetcher.fetch(header.task));
+        if let Some(fetcher) = &fetcher {
+            fetcher.fetch(header, header.task);
         }
         sink.write(line)
     };
@@ -193,6 +217,9 @@ fn code(job: &JobAnswer, unfetched: usize) -> Code {
 pub(super) struct Incomplete {
     lost: Cell<usize>,
     cut: Cell<usize>,
+    /// Those of `cut` whose job has set its own limit.
+    cut_on_request: Cell<usize>,
+    lacking_files: Cell<usize>,
     needs_avx: Cell<bool>,
 }
 
@@ -200,6 +227,8 @@ impl Incomplete {
     pub(super) fn record(&self, header: ResultHeader) {
         self.lost.update(|count| count + usize::from(header.is_output_lost));
         self.cut.update(|count| count + usize::from(header.cut_bytes > 0));
+        self.cut_on_request.update(|count| count + usize::from(header.cut_bytes > 0 && header.is_cut_requested));
+        self.lacking_files.update(|count| count + usize::from(header.lacks_files));
         self.needs_avx.update(|needs_avx| needs_avx || header.needs_avx);
     }
 
@@ -215,10 +244,17 @@ impl Incomplete {
             stderr_line!("the output or files of {cut} results were cut off: raise --output-limit of `farfork run`");
         }
 
+        let lacking_files = self.lacking_files.get();
+        if lacking_files > 0 {
+            stderr_line!("{lacking_files} results lack a path of --keep; their field `detail` names it");
+        }
+
         if self.needs_avx.get() {
             stderr_line!("hint: {AVX_HINT}");
         }
-        if allows_cuts { lost } else { lost + cut }
+
+        let unwanted_cuts = if allows_cuts { 0 } else { cut - self.cut_on_request.get() };
+        lost + lacking_files + unwanted_cuts
     }
 }
 
@@ -309,6 +345,32 @@ mod tests {
         ] {
             assert_eq!(code(&job, unfetched), expected);
         }
+    }
+
+    #[test]
+    fn only_a_cut_that_was_requested_is_no_failure() {
+        for (result, expected) in [
+            (r#"{"task":0}"#, 0),
+            (r#"{"task":0,"cut_bytes":1}"#, 1),
+            (r#"{"task":0,"cut_bytes":1,"is_cut_requested":true}"#, 0),
+            (r#"{"task":0,"cut_bytes":1,"is_cut_requested":true,"lacks_files":true}"#, 1),
+            (r#"{"task":0,"lacks_files":true}"#, 1),
+            (r#"{"task":0,"is_output_lost":true}"#, 1),
+        ] {
+            let incomplete = Incomplete::default();
+            incomplete.record(serde_json::from_str(result).unwrap());
+            assert_eq!(incomplete.report(false), expected, "{result}");
+        }
+    }
+
+    #[test]
+    fn files_of_a_larger_job_are_not_mixed_in() {
+        let at = tempfile::tempdir().unwrap();
+        std::fs::create_dir(at.path().join("2")).unwrap();
+        let to = Outputs { files: Some(at.path().to_owned()), ..Outputs::default() };
+
+        to.check_no_other_tasks(3).unwrap();
+        assert!(matches!(to.check_no_other_tasks(2), Err(JobError::OtherTask { .. })));
     }
 
     #[test]

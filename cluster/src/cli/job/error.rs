@@ -51,6 +51,8 @@ pub enum JobError {
     InvalidResponse { job: Uuid, why: String },
     #[error("job {job} has finished, but the results of {missing} tasks are missing")]
     Missing { job: Uuid, missing: u32 },
+    #[error("{} looks like the files of an earlier job's task, but this job has only {tasks} tasks", path.display())]
+    OtherTask { path: PathBuf, tasks: usize },
     #[error("cannot write {}: {source}", path.display())]
     Write { path: PathBuf, source: io::Error },
 }
@@ -85,6 +87,7 @@ impl CommandError for JobError {
             Self::Missing { job, .. } => {
                 format!("retry with `farfork job results {job}`; `farfork job show {job}` has details")
             }
+            Self::OtherTask { .. } => "remove the earlier job's files, or give --files another directory".to_owned(),
             Self::Write { .. } => "choose a path that this user may write to, on a disk with free space".to_owned(),
         }
     }

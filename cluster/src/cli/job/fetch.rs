@@ -1,8 +1,9 @@
 //! Downloads the files that a job saved from each task's machine (`keep`), into one directory per task. The archives were
 //! written by guests, which are not trusted.
 
-use std::fs;
+use std::fs::{self, Permissions};
 use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use uuid::Uuid;
 
 use super::error::JobError;
-use super::follow::{Follower, Timeouts};
+use super::follow::{Follower, ResultHeader, Timeouts};
 use crate::cli::error::CliError;
 use crate::cli::output::one_line;
 use api::client::Client;
@@ -26,8 +27,15 @@ const SHOWN_MAX: usize = 10;
 
 /// Fetches files in the background.
 pub(super) struct Fetcher {
-    tasks: mpsc::UnboundedSender<(u32, u32)>,
+    tasks: mpsc::UnboundedSender<Wanted>,
     fetching: JoinHandle<usize>,
+}
+
+/// The files of one task.
+struct Wanted {
+    header: ResultHeader,
+    /// The name of their directory.
+    number: u32,
 }
 
 impl Fetcher {
@@ -39,15 +47,15 @@ impl Fetcher {
         Ok(Self { tasks, fetching })
     }
 
-    /// Queues the download of a task's files.
-    pub(super) fn fetch(&self, task: u32) {
-        self.fetch_as(task, task);
-    }
+    /// Queues the replacement of the directory of the task `number` with the files of a result, which may be none.
+    pub(super) fn fetch(&self, header: ResultHeader, number: u32) {
+        // An earlier download may be the last copy of lost files. The caller reports the loss.
+        if header.is_output_lost {
+            return;
+        }
 
-    /// Queues the download of a task's files into the directory of the task `number`.
-    pub(super) fn fetch_as(&self, task: u32, number: u32) {
         // Ignore the result: the background task keeps receiving until this `Fetcher` is dropped.
-        self.tasks.send((task, number)).unwrap_or_default();
+        let _ = self.tasks.send(Wanted { header, number });
     }
 
     /// Waits for all downloads, and returns the number that failed.
@@ -62,7 +70,7 @@ async fn fetch_all(
     job: Uuid,
     directory: Arc<Path>,
     timeouts: Timeouts,
-    mut tasks: mpsc::UnboundedReceiver<(u32, u32)>,
+    mut tasks: mpsc::UnboundedReceiver<Wanted>,
 ) -> usize {
     let (mut downloads, mut failed) = (JoinSet::new(), 0);
     let mut note = |fetched: Option<Result<(u32, Result<(), CliError>), _>>| match fetched {
@@ -75,12 +83,12 @@ async fn fetch_all(
         Some(Err(_)) => failed += 1,
         _ => {}
     };
-    while let Some((task, number)) = tasks.recv().await {
+    while let Some(Wanted { header, number }) = tasks.recv().await {
         if downloads.len() >= CONCURRENCY {
             note(downloads.join_next().await);
         }
         let (client, directory) = (client.clone(), directory.join(number.to_string()));
-        downloads.spawn(async move { (number, fetch(&client, job, task, directory, timeouts).await) });
+        downloads.spawn(async move { (number, fetch(&client, job, header, directory, timeouts).await) });
     }
     while let Some(fetched) = downloads.join_next().await {
         note(Some(fetched));
@@ -91,16 +99,61 @@ async fn fetch_all(
     failed
 }
 
-async fn fetch(client: &Client, job: Uuid, task: u32, into: PathBuf, timeouts: Timeouts) -> Result<(), CliError> {
-    let archive = Follower::new(client, job, timeouts).files(task, ARCHIVE_MAX).await?;
+async fn fetch(client: &Client, job: Uuid, header: ResultHeader, into: PathBuf, timeouts: Timeouts) -> Result<(), CliError> {
+    let archive = match header.files_bytes {
+        0 => Vec::new(),
+        _ => Follower::new(client, job, timeouts).files(header.task, ARCHIVE_MAX).await?,
+    };
+
     let unpacking = into.clone();
-    let unpacked = tokio::task::spawn_blocking(move || unpack(&archive, &unpacking)).await;
+    let unpacked = tokio::task::spawn_blocking(move || replace(&archive, &unpacking)).await;
     let unpacked = unpacked.map_err(io::Error::other).and_then(|unpacked| unpacked);
     Ok(unpacked.map_err(|source| JobError::Write { path: into, source })?)
 }
 
+/// Replaces a task's directory with the contents of an archive, or removes it if there is no archive.
+fn replace(archive: &[u8], directory: &Path) -> io::Result<()> {
+    if archive.is_empty() {
+        return remove(directory);
+    }
+
+    // The earlier files stay until all new ones are there.
+    let staging = directory.with_extension("farfork-new");
+    remove(&staging)?;
+    if let Err(error) = unpack(archive, &staging) {
+        return remove(&staging).and(Err(error));
+    }
+
+    remove(directory)?;
+    fs::rename(&staging, directory)
+}
+
+/// Removes a tree, if it exists, even if it has read-only directories. Follows no links.
+fn remove(path: &Path) -> io::Result<()> {
+    let metadata = match path.symlink_metadata() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        found => found?,
+    };
+    if !metadata.is_dir() {
+        return fs::remove_file(path);
+    }
+
+    let mut directories = vec![path.to_owned()];
+    while let Some(directory) = directories.pop() {
+        // Only the owner may do this, and others may not need it.
+        let _ = fs::set_permissions(&directory, Permissions::from_mode(0o700));
+        for entry in directory.read_dir()? {
+            let entry = entry?;
+            if entry.file_type()?.is_dir() {
+                directories.push(entry.path());
+            }
+        }
+    }
+    fs::remove_dir_all(path)
+}
+
 /// Unpacks an archive. Writes nothing outside the directory, and at most [`ARCHIVE_MAX`] bytes.
-fn unpack(archive: &[u8], into: &PathBuf) -> io::Result<()> {
+fn unpack(archive: &[u8], into: &Path) -> io::Result<()> {
     fs::create_dir_all(into)?;
     let mut archive = tar::Archive::new(archive);
     archive.set_preserve_permissions(false);
@@ -153,6 +206,22 @@ mod tests {
         let mut bytes = header.as_bytes().to_vec();
         bytes.resize(512 + 1024 + 512, 0);
         bytes
+    }
+
+    #[test]
+    fn files_of_an_earlier_job_are_replaced() {
+        let at = tempfile::tempdir().unwrap();
+        let into = at.path().join("0");
+        replace(&archive(b"old", EntryType::Regular, 3, ""), &into).unwrap();
+
+        replace(&archive(b"../y", EntryType::Regular, 0, ""), &into).unwrap_err();
+        assert!(into.join("old").exists(), "a failed download leaves them");
+
+        replace(&archive(b"new", EntryType::Regular, 3, ""), &into).unwrap();
+        assert!(into.join("new").exists() && !into.join("old").exists());
+
+        replace(&[], &into).unwrap();
+        assert_eq!(at.path().read_dir().unwrap().count(), 0);
     }
 
     #[test]

@@ -167,6 +167,12 @@ pub(super) struct ResultHeader {
     /// Bytes of output and files that exceeded the job's limit.
     #[serde(default)]
     pub(super) cut_bytes: u64,
+    /// Whether the job has set that limit itself.
+    #[serde(default)]
+    pub(super) is_cut_requested: bool,
+    /// Whether a path that the job keeps was not collected.
+    #[serde(default)]
+    pub(super) lacks_files: bool,
     /// Whether the details say that the task's program may need AVX.
     #[serde(default, rename = "detail", deserialize_with = "has_avx_hint")]
     pub(super) needs_avx: bool,
@@ -240,6 +246,21 @@ impl<'a> Follower<'a> {
                 Err(error) => self.retry_or_fail(error, &mut retries).await?,
             }
         }
+    }
+
+    /// Returns the result of a task that has finished.
+    pub(super) async fn result_of(&self, task: u32) -> Result<ResultHeader, CliError> {
+        let invalid = |why: String| CliError::from(JobError::InvalidResponse { job: self.job, why });
+        let query = ResultsQuery { follow: false, from: task };
+        let mut pieces = self.open(self.client.job_results(&self.job.to_string(), query)).await?;
+        let mut lines = Lines::default();
+
+        while let Some(piece) = timeout(self.timeouts.silence, pieces.next()).await.map_err(|_| self.timeout_error())?? {
+            if let Some(line) = lines.take(&piece).map_err(|long| invalid(long.to_string()))?.first() {
+                return serde_json::from_slice(line).map_err(|error| invalid(format!("a result: {error}")));
+            }
+        }
+        Err(JobError::Missing { job: self.job, missing: 1 }.into())
     }
 
     fn seen_none(&self, tasks: u32) -> Result<Seen, JobError> {

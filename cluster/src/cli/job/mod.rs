@@ -42,11 +42,11 @@ use uuid::Uuid;
 
 use super::error::CliError;
 use super::names::id;
-use super::output::{Output, listing, one_line, print, printable, short, table, time, unless_closed};
+use super::output::{Output, listing, one_line, print, printable, short, table, time};
 use super::{Context, INTERRUPTED, size};
 use api::client::Parsed;
 use api::wire::{JobAnswer, JobRow, JobsAnswer, LogQuery};
-use attach::Outputs;
+use attach::{Incomplete, Outputs};
 pub use error::JobError;
 
 /// Interval at which a task's output is polled.
@@ -80,7 +80,7 @@ enum Command {
         #[command(flatten)]
         job: Job,
     },
-    /// Print the output of a task
+    /// Print the output of a task. Exits with 5 if the task has finished, and the default limit has cut off its output
     #[command(after_help = "Examples:\n  farfork job logs beef 17\n  farfork job logs beef 17 -f")]
     Logs {
         #[command(flatten)]
@@ -91,7 +91,7 @@ enum Command {
         #[arg(short, long)]
         follow: bool,
     },
-    /// Wait until a job has finished; exit with 0 if all of its tasks succeeded, and with 5 if not
+    /// Wait until a job has finished; exit with 0 if all of its tasks succeeded with complete results, and with 5 if not
     #[command(after_help = "Example:\n  farfork job wait beef && echo all is well")]
     Wait {
         #[command(flatten)]
@@ -189,7 +189,7 @@ async fn run_simple(command: Command, context: &Context) -> Result<ExitCode, Cli
             let answer = job.get(context).await?;
             output.answer(&answer.raw, || shown(&answer.value))?;
         }
-        Command::Logs { job, task, follow } => unless_closed(logs(&job, task, follow, context).await)?,
+        Command::Logs { job, task, follow } => return listing(logs(&job, task, follow, context).await),
         Command::Cancel { job } => {
             let answer = client.cancel_job(&job.job).await?;
             output.answer(&answer.raw, || format!("{}\n", in_short(&answer.value.job)))?;
@@ -209,7 +209,7 @@ async fn run_simple(command: Command, context: &Context) -> Result<ExitCode, Cli
     Ok(types::ExitCode::Ok.into())
 }
 
-async fn logs(job: &Job, task: u32, follow: bool, context: &Context) -> Result<(), CliError> {
+async fn logs(job: &Job, task: u32, follow: bool, context: &Context) -> Result<ExitCode, CliError> {
     // Use the full ID from here on: a suffix could become ambiguous later.
     let id = job.get(context).await?.value.job.id;
     let (mut stdout, mut stderr) = (0, 0);
@@ -223,9 +223,17 @@ async fn logs(job: &Job, task: u32, follow: bool, context: &Context) -> Result<(
                 std::io::stderr().lock().write_all(&said).unwrap_or_default();
             }
         }
-        if log.is_all || !follow {
-            return Ok(());
+
+        if log.is_all {
+            let header = follow::Follower::new(&context.client, id, follow::Timeouts::default()).result_of(task).await?;
+            let incomplete = Incomplete::default();
+            incomplete.record(follow::ResultHeader { lacks_files: false, needs_avx: false, ..header });
+            return Ok(if incomplete.report(false) == 0 { types::ExitCode::Ok } else { types::ExitCode::Partial }.into());
         }
+        if !follow {
+            return Ok(types::ExitCode::Ok.into());
+        }
+
         (stdout, stderr) = (log.next_stdout, log.next_stderr);
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -269,8 +269,8 @@ impl Run<'_> {
             let invalid = |error: serde_json::Error| JobError::InvalidResponse { job, why: format!("a result: {error}") };
             let result =
                 TaskResult { task: group.tasks[header.task as usize], ..serde_json::from_slice(line).map_err(invalid)? };
-            if header.files_bytes > 0 {
-                fetcher.iter().for_each(|fetcher| fetcher.fetch_as(header.task, result.task));
+            if let Some(fetcher) = &fetcher {
+                fetcher.fetch(header, result.task);
             }
             shared.succeeded.update(|count| count + usize::from(result.is_success));
             shared.is_partial.update(|is_partial| is_partial || !result.is_success);

@@ -31,9 +31,17 @@ fn exit_code_0_means_that_everything_was_done() {
     let node = cluster.node(0);
     node.json(&["fork", "warm", "--name", "box"]);
     let job = run(node, "run warm -n 1 --detach -- flood 2000000").out.trim().to_owned();
+    let limited_job = run(node, "run warm -n 1 --detach --output-limit 1KiB -- flood 2000").out.trim().to_owned();
 
     for (line, expected) in [
-        ("job wait JOB", 0),
+        ("job wait JOB", 5),
+        ("job logs JOB 0", 5),
+        ("job wait LIMITED", 0),
+        ("job logs LIMITED 0", 0),
+        ("job attach LIMITED", 0),
+        ("job results LIMITED", 0),
+        ("run warm -n 1 --output-limit 8KiB --keep /out -- flood 20000", 0),
+        ("run warm -n 1 --output-limit 1KiB --keep /out -- true", 5),
         ("job attach JOB --results /dev/null", 5),
         ("job results JOB --results /dev/null", 5),
         ("run warm -n 1 --results /dev/null -- flood 2000000", 5),
@@ -44,7 +52,7 @@ fn exit_code_0_means_that_everything_was_done() {
         ("fork -- absent", 4),
         ("branch -- absent", 4),
     ] {
-        let said = run(node, &line.replace("JOB", &job));
+        let said = run(node, &line.replace("JOB", &job).replace("LIMITED", &limited_job));
         assert_eq!(said.code, Some(expected), "{line}: {said:?}");
     }
 

@@ -141,7 +141,7 @@ Results go to standard output, and everything else goes to standard error. With 
 
 const EXIT_CODES: &str = "`exec` exits with the exit code of the program that it ran, with 128 plus the signal number if a signal killed the program, with 127 if the program was not \
 found, with 126 if it cannot be executed, and with 125 if farfork itself failed. `eval` exits with 1 if the code raised an exception, and with 125 if farfork \
-failed. `run` and `job wait` exit with 5 unless all tasks succeeded; `run` of one machine exits as `exec` does. `fork` and `branch` with a program \
+failed. `run` and `job wait` exit with 5 unless all tasks succeeded and their results are complete; `run` of one machine exits as `exec` does. `fork` and `branch` with a program \
 exit with its code, or with 125 if they are refused or its output exceeds their limit.
 
 If the reader closes standard output, as `head` does, the exit code depends on what is lost:

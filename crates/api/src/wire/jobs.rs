@@ -329,6 +329,12 @@ pub struct TaskResult {
     /// Bytes of output and files that exceeded the limit and were discarded.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub cut_bytes: u64,
+    /// Whether `cut_bytes` were discarded because of a limit that the job has set in place of the default.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub is_cut_requested: bool,
+    /// Whether a path that the job keeps is missing or could not be collected. `detail` names it.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub lacks_files: bool,
     /// Size of the archive of the files that were kept, in bytes.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub files_bytes: u64,

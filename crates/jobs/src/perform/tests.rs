@@ -4,7 +4,7 @@ use std::io::Read;
 use agent::protocol::{Exit, PIECE, Phase, VERSION, receive, send};
 
 use super::*;
-use crate::collect::{Collection, add_all};
+use crate::collect::{Collection, add_all, lacks_files};
 use crate::payload::tests::payload;
 use crate::payload::{INPUT_BYTES_MAX, Inputs};
 
@@ -106,6 +106,8 @@ async fn collected_files_keep_their_paths_and_cannot_escape() {
     let (done, produced) = run_with_agent(&payload, guest).await;
     assert_eq!(done.unwrap().status, 0);
     assert_eq!(produced.notes, ["/gone is not kept: not there"]);
+    assert!(lacks_files(&produced.notes[0]));
+    assert!(!lacks_files(&format!("{VALUE_NOTE}: it is long; {STDERR_END_NOTE}: x is not kept: y")));
     let names: Vec<_> = tar::Archive::new(&produced.files[..])
         .entries()
         .unwrap()
@@ -156,6 +158,7 @@ async fn disconnect_and_flood_are_not_program_failures() {
     let (done, produced) = run_with_agent(&payload, flood).await;
     assert!(done.unwrap().status == 0 && produced.files.is_empty() && produced.output.printed().cut_bytes > 400);
     assert!(produced.notes[0].starts_with("/a, /b are not kept: /a has more than"), "{produced:?}");
+    assert!(lacks_files(&produced.notes[0]));
 }
 
 #[tokio::test]

@@ -16,7 +16,7 @@ use crate::collect::Collection;
 use crate::keeper::Finished;
 use crate::outputs::{Attempt, Record};
 use crate::payload::TaskContext;
-use crate::perform::{Done, Guest, Produced, greet, interrupt, perform};
+use crate::perform::{Done, Guest, Produced, STDERR_END_NOTE, greet, interrupt, perform};
 use crate::stopped;
 
 /// How long to wait for a machine's exit reason after its guest has disconnected.
@@ -76,7 +76,7 @@ impl Tasks {
         let Produced { output, files, notes } = std::mem::take(&mut *assignment.log.lock());
         let has_exited = matches!(outcome, Outcome::Exited(status) if status < i32::from(FARFORK_FAILURE_STATUS));
         let (printed, stderr_end) = output.finish(!has_exited);
-        let stderr_end = stderr_end.map(|end| format!("stderr is cut off, and ended with: {end}"));
+        let stderr_end = stderr_end.map(|end| format!("{STDERR_END_NOTE}: {end}"));
         let details: Vec<String> = cause.into_iter().chain(detail).chain(notes).chain(stderr_end).collect();
         let detail = (!details.is_empty()).then(|| details.join("; "));
         let record = Record {
