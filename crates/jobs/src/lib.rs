@@ -39,6 +39,7 @@ pub mod results;
 pub mod service;
 pub mod stopped;
 pub mod tasks;
+mod uploads;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

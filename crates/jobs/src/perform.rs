@@ -4,11 +4,12 @@
 use std::os::unix::net::UnixStream;
 
 use agent::client::{self, Evaluated, FARFORK_FAILURE_STATUS, GuestError};
-use agent::protocol::{Failed, FromAgent, ToAgent};
+use agent::protocol::{Exec, Exit, Failed, FromAgent, ToAgent};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::outputs::record::Capture;
 use crate::payload::{INPUT_VARIABLE, Payload, TaskContext, Work};
+use crate::uploads;
 
 /// A connection to the agent in a task's child.
 pub type Guest = client::Guest<tokio::net::UnixStream>;
@@ -114,7 +115,37 @@ async fn put(guest: &mut Guest, directory: &str, archive: &[u8]) -> Result<Optio
     }
 }
 
+/// Gives the task's user those of the job's files that only their owner may read. Only the guest can resolve the user's name.
+async fn give_private_files(guest: &mut Guest, payload: &Payload) -> Result<(), GuestError> {
+    let Some(user) = payload.user.as_deref().filter(|user| !matches!(*user, "" | "root" | "0")) else { return Ok(()) };
+    let paths = uploads::private_paths(&payload.files);
+    if paths.is_empty() {
+        return Ok(());
+    }
+
+    let arguments = ["chown", "-h", user].map(str::to_owned).into_iter().chain(paths).collect();
+    guest.run(Exec { arguments, ..Exec::default() }, false).await?;
+
+    let mut cause = String::new();
+    loop {
+        match guest.receiver.receive().await {
+            Ok(FromAgent::Exited(Exit::Status(0))) => return Ok(()),
+            Ok(FromAgent::Exited(_)) => break,
+            Ok(FromAgent::Stdout(piece) | FromAgent::Stderr(piece)) => cause = String::from_utf8_lossy(&piece).into_owned(),
+            Ok(_) => return Err(GuestError::Unexpected),
+            Err(GuestError::Failed(failed)) => {
+                cause = failed.message;
+                break;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Err(GuestError::Refused(format!("cannot give the job's private files to the user {user}: {:.256}", cause.trim())))
+}
+
 async fn exec(guest: &mut Guest, payload: &Payload, context: TaskContext<'_>, log: &Log) -> Result<Done, GuestError> {
+    give_private_files(guest, payload).await?;
+
     let mut program = match payload.exec(context) {
         Ok(program) => program,
         Err(error) => return Ok(not_started(&error)),

@@ -35,6 +35,7 @@ use crate::labels::required_labels;
 use crate::outputs::{OutputsResponse, Printed, Record, blocking};
 use crate::payload::{self, Payload};
 use crate::results::ANSWER_BYTES;
+use crate::uploads;
 
 /// Default CPU share of a task, in thousandths of a CPU.
 const TASK_CPU_MILLIS: u64 = 10;
@@ -163,10 +164,13 @@ impl Jobs {
         check_numbers(&submission.request)?;
         self.quotas.check_storage_quota(&image.tenant).await?;
         resolve_for_job(&state, &image.tenant, &mut submission.request.volumes)?;
+        let files_unix_s = if submission.request.files.is_some() { second_after_image(&state, &image).await } else { 0 };
+
         // Encode the payload on another thread: a large payload takes long enough to block the async runtime.
         let cluster = Arc::clone(&state);
         let made = tokio::task::spawn_blocking(move || {
-            let payload = payload(&submission.request)?;
+            let mut payload = payload(&submission.request)?;
+            uploads::set_missing_times(&mut payload.files, files_unix_s);
             let labels = required_labels(&cluster, &payload, &submission.request.labels)?;
             let encoded = payload.encode();
             Ok::<_, OperationError>((submission, payload, encoded, labels))
@@ -523,6 +527,19 @@ pub(crate) fn find(state: &State, caller: &Caller, given: &str) -> Result<JobId,
         (Some(_), more) => Err(JobError::AmbiguousJob { given: given.to_owned(), count: more + 1 }.into()),
         (None, _) => Err(JobError::UnknownJob(given.to_owned()).into()),
     }
+}
+
+/// Returns the current time in whole seconds, as archives have it, once that is later than the files of an image. Waits for the next
+/// second unless an earlier job shows that the image is old enough. A time in the future would make build tools fail.
+async fn second_after_image(state: &State, image: &ImageKey) -> u64 {
+    let now_ms = identity::clock::now_ms();
+    let is_earlier = |job: &Job| job.spec.image == *image && (state.time - job.submitted).as_secs() >= 1;
+    if state.jobs.values().any(is_earlier) {
+        return now_ms / 1000;
+    }
+
+    tokio::time::sleep(Duration::from_millis(1000 - now_ms % 1000)).await;
+    now_ms / 1000 + 1
 }
 
 /// Returns the digest of the request as it was sent.

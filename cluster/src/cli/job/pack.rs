@@ -106,7 +106,9 @@ mod tests {
         fs::create_dir_all(at.join("tree/sub")).unwrap();
         fs::write(at.join("tree/b"), "b").unwrap();
         fs::write(at.join("tree/sub/run"), "#!/bin/sh\n").unwrap();
-        fs::set_permissions(at.join("tree/sub/run"), fs::Permissions::from_mode(0o700)).unwrap();
+        for (path, mode) in [("tree", 0o755), ("tree/b", 0o600), ("tree/sub", 0o700), ("tree/sub/run", 0o4750)] {
+            fs::set_permissions(at.join(path), fs::Permissions::from_mode(mode)).unwrap();
+        }
         symlink("../b", at.join("tree/sub/link")).unwrap();
     }
 
@@ -131,16 +133,15 @@ mod tests {
         tree(other.path());
         let file = File::options().write(true).open(other.path().join("tree/b")).unwrap();
         file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(1)).unwrap();
-        fs::set_permissions(other.path().join("tree/b"), fs::Permissions::from_mode(0o600)).unwrap();
         let packed = archive(&[sent(&one.path().join("tree"), "/srv/in")]).unwrap();
         assert_eq!(packed, archive(&[sent(&other.path().join("tree"), "/srv//./in")]).unwrap());
         let entry = |path: &str, mode, content: &str| (path.to_owned(), mode, content.to_owned());
         let expected = [
             entry("srv/in", 0o755, ""),
-            entry("srv/in/b", 0o644, "b"),
-            entry("srv/in/sub", 0o755, ""),
+            entry("srv/in/b", 0o600, "b"),
+            entry("srv/in/sub", 0o700, ""),
             entry("srv/in/sub/link", 0o777, "../b"),
-            entry("srv/in/sub/run", 0o755, "#!/bin/sh\n"),
+            entry("srv/in/sub/run", 0o750, "#!/bin/sh\n"),
         ];
         assert_eq!(listed(&packed), expected);
     }

@@ -35,7 +35,8 @@ pub struct JobRequest {
     /// User that runs each task's program: `name`, `uid`, or either with `:group`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// Tar archive, in base64, that is unpacked at the root of each child's file system before its work begins.
+    /// Tar archive, in base64, that is unpacked at the root of each child's file system before its work begins. Entries with
+    /// the time 0 get the time of the submission.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<String>,
     /// Paths of files and directories that are kept from each child when its task ends.

@@ -69,6 +69,24 @@ async fn program_gets_its_files_and_its_output_is_captured() {
 }
 
 #[tokio::test]
+async fn private_files_go_to_the_user_of_the_task() {
+    let files = crate::uploads::tests::archive(&[("key", 0o600, 0), ("tool", 0o744, 0), ("open", 0o644, 0)]);
+    let payload = Payload { files, user: Some("app".to_owned()), ..exec(&["cmd"]) };
+    let guest = |mut theirs: UnixStream| {
+        while request(&mut theirs) != ToAgent::DataEnd {}
+        send(&mut theirs, &FromAgent::Done).unwrap();
+
+        let ToAgent::Exec(chown) = request(&mut theirs) else { panic!("not a program") };
+        assert_eq!(chown.arguments, ["chown", "-h", "app", "/key", "/tool"]);
+        send(&mut theirs, &FromAgent::Exited(Exit::Status(1))).unwrap();
+    };
+
+    let (done, _) = run_with_agent(&payload, guest).await;
+    let done = done.unwrap();
+    assert!(done.status == 125 && done.detail.unwrap().contains("private files"));
+}
+
+#[tokio::test]
 async fn start_failures_use_shell_exit_statuses() {
     for (errno, status) in [(2, 127), (13, 126), (5, 125)] {
         let guest = move |mut theirs: UnixStream| {
