@@ -184,7 +184,7 @@ pub(crate) fn write_volume(input: impl Read, to: File, size_bytes: Option<u64>) 
     let path = Path::new("the volume's files");
     let (packed, mut tree) = (spool(path, input)?, Tree::with_root_permissions(0o1777));
     if packed.part().read(&mut [0]).map_err(RootfsError::temporary)? > 0 {
-        crate::read(path, &packed, true, |entry| tree.put(entry))?;
+        crate::read(path, &packed, true, |entry| tree.put_with_root(entry))?;
     }
     crate::write::write_volume(&tree, &[(path.to_owned(), packed)], to, path, size_bytes)
 }

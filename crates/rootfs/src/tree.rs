@@ -193,6 +193,18 @@ impl Tree {
         self.insert(parent, name, FileMeta { permissions, user, group, modified, attributes }, kind).map(drop)
     }
 
+    /// Like [`Self::put`], but an entry for the root directory sets its metadata.
+    pub(super) fn put_with_root(&mut self, entry: Entry) -> Result<(), TreeError> {
+        let is_root = entry.path.iter().all(|byte| matches!(byte, b'.' | b'/')) && split(&entry.path).1.is_none();
+        if !(is_root && matches!(entry.kind, archive::Kind::Directory)) {
+            return self.put(entry);
+        }
+
+        let Entry { permissions, user, group, modified, attributes, .. } = entry;
+        self.nodes[ROOT.index()].meta = FileMeta { permissions, user, group, modified, attributes };
+        Ok(())
+    }
+
     /// Inserts a file into a directory.
     pub(super) fn insert(&mut self, parent: NodeId, name: Box<[u8]>, meta: FileMeta, kind: Kind) -> Result<NodeId, TreeError> {
         if let Kind::Link(target) = &kind

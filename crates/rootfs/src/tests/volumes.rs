@@ -21,6 +21,9 @@ fn volumes_have_a_valid_journal_and_their_exact_size() {
         assert_eq!(read(&image, "/a/b").unwrap(), "content");
     }
     assert!(debugfs(&volume(directory.path(), &[], None).unwrap(), "stat /").contains("Mode:  01777"));
+
+    let private = Tar::default().with("./", EntryType::Directory, 0o700, "", &[]).end();
+    assert!(debugfs(&volume(directory.path(), &private, None).unwrap(), "stat /").contains("Mode:  0700"));
 }
 
 #[test]
