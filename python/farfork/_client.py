@@ -22,7 +22,7 @@ from ._builds import (
     template_of,
 )
 from ._compat import Unpack
-from ._errors import Error, warn
+from ._errors import Error
 from ._events import EventCursor
 from ._history import Checkpoint, as_list, parse, parse_all
 from ._http import Endpoint, query, segment
@@ -373,17 +373,13 @@ class BaseClient(ABC, Generic[N, M, G, J]):
             raise TypeError("allow and deny must be lists")
         if (allow or deny) and not network:
             raise ValueError("allow and deny need network=True")
-        texts = [eval or "", *(() if command is None else arguments_of(command)), *(env or {}).values()]
-        if placeholders and any(found in text for text in texts for found in ("${index}", "${input}")):
-            advice = "write ${literal:index} or ${literal:input}, or pass placeholders=False"
-            warn(f"${{index}} and ${{input}} contain placeholders, which are replaced: {advice}")
         tasks: object = {"count": inputs}
         is_json = False
         if not isinstance(inputs, int):
             values = list(inputs)
             # Code that uses only placeholders gets strings unquoted, even among other values.
             may_read_input = eval is not None and (
-                "INPUT" in eval or not placeholders or not ("{input" in eval or "{index}" in eval)
+                "INPUT" in eval or not placeholders or not re.search(r"\{input\.|(?<!\$)\{(input|index)\}", eval)
             )
             is_json = may_read_input and not all(isinstance(one, str) for one in values)
             tasks = {"list": [one if isinstance(one, str) and not is_json else json.dumps(one) for one in values]}

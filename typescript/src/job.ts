@@ -117,7 +117,7 @@ export function jobRequest(template: string, inputs: number | Iterable<unknown>,
   }
   const values = typeof inputs === "number" ? [] : [...inputs];
   // Code that uses only placeholders gets strings unquoted, even among other values.
-  const mayReadInput = code !== undefined && (code.includes("INPUT") || !placeholders || !/\{input|\{index\}/.test(code));
+  const mayReadInput = code !== undefined && (code.includes("INPUT") || !placeholders || !/\{input\.|(?<!\$)\{(input|index)\}/.test(code));
   const isJson = mayReadInput && values.some((value) => typeof value !== "string");
   const list = values.map((value) => (typeof value === "string" && !isJson ? value : JSON.stringify(value)));
   return {

@@ -69,13 +69,12 @@ def test_both_clients_have_the_same_methods() -> None:
         assert methods[0] == methods[1]
 
 
-async def test_warnings_name_the_caller() -> None:
-    with pytest.warns(UserWarning, match="placeholders") as warned:
-        with pytest.raises(farfork.Error):
-            blocking.submit("nothing", 1, command="echo ${index}")
-        with pytest.raises(farfork.Error):
-            await client.submit("nothing", 1, command="echo ${index}")
-    assert [warning.filename for warning in warned] == [__file__] * 2
+async def test_ambiguous_placeholders_are_refused() -> None:
+    code = "[f'{index}' for index in 'ab']"
+    with pytest.raises(farfork.Error, match="own variable"):
+        blocking.submit("py", 1, eval=code)
+    with pytest.raises(farfork.Error, match="own variable"):
+        await client.submit("py", 1, eval=code)
 
 
 async def test_programs_files_and_errors() -> None:

@@ -1,5 +1,5 @@
 //! Placeholders in a job's command, code and variables: `{index}`, `{input}` and `{input.NAME}`. `{literal:index}` is the
-//! escape: it becomes `{index}`. Any other text in braces is left unchanged.
+//! escape: it becomes `{index}`. Any other text in braces is left unchanged, and so are the shell's `${index}` and `${input}`.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,7 +34,11 @@ pub fn pieces(text: &str) -> impl Iterator<Item = Piece<'_>> {
         if rest.is_empty() {
             return None;
         }
-        let (piece, len) = placeholder_at_start(rest).unwrap_or_else(|| {
+        let follows_dollar = text[..text.len() - rest.len()].ends_with('$');
+        let is_variable = |piece: &Piece<'_>| follows_dollar && matches!(piece, Piece::Index | Piece::Input);
+        let placeholder = placeholder_at_start(rest).filter(|(piece, _)| !is_variable(piece));
+
+        let (piece, len) = placeholder.unwrap_or_else(|| {
             let len = rest.bytes().skip(1).position(|byte| byte == b'{').map_or(rest.len(), |at| at + 1);
             (Piece::Text(&rest[..len]), len)
         });
@@ -46,6 +50,8 @@ pub fn pieces(text: &str) -> impl Iterator<Item = Piece<'_>> {
 /// The placeholders that a job uses.
 #[derive(Debug, Default)]
 pub struct Usage<'a> {
+    /// Whether the job uses the `{index}` placeholder.
+    pub index: bool,
     /// Whether the job uses the `{input}` placeholder.
     pub input: bool,
     /// The field names that the job uses in `{input.NAME}` placeholders.
@@ -66,13 +72,40 @@ pub struct FieldError {
     pub why: String,
 }
 
+/// Error for a placeholder that may also stand for a variable of the script around it.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[error(
+    "{{{name}}} may be a placeholder, or the script's own variable `{name}`; \
+     write {{literal:{name}}} for the variable, rename the variable, or turn placeholders off"
+)]
+pub struct AmbiguousError {
+    /// `index` or `input`.
+    pub name: &'static str,
+}
+
+/// Checks that no text has a variable `index` or `input`, and a placeholder where its language would insert that variable.
+///
+/// # Errors
+/// Names the first such variable.
+pub fn check_unambiguous<'a>(texts: impl IntoIterator<Item = &'a str>) -> Result<(), AmbiguousError> {
+    for text in texts {
+        for name in ["index", "input"] {
+            if has_variable(text, name) && is_interpolated(text, name) {
+                return Err(AmbiguousError { name });
+            }
+        }
+    }
+    Ok(())
+}
+
 impl<'a> Usage<'a> {
     /// Finds the placeholders in these texts.
     pub fn of(texts: impl IntoIterator<Item = &'a str>) -> Self {
         let mut usage = Self::default();
         for piece in texts.into_iter().flat_map(pieces) {
             match piece {
-                Piece::Text(_) | Piece::Index => {}
+                Piece::Text(_) => {}
+                Piece::Index => usage.index = true,
                 Piece::Escaped(_) => usage.escape = true,
                 Piece::Input => usage.input = true,
                 Piece::Field(name) => usage.fields.extend([name]),
@@ -168,6 +201,54 @@ impl<'a> Fields<'a> {
     }
 }
 
+fn is_word(character: char) -> bool {
+    character.is_alphanumeric() || character == '_'
+}
+
+/// Whether a script seems to assign to `name`, or to have it as a parameter.
+fn has_variable(text: &str, name: &str) -> bool {
+    text.match_indices(name).any(|(at, _)| {
+        let before = &text[..at];
+        let after = &text[at + name.len()..];
+        if before.ends_with(|last: char| is_word(last) || last == '.')
+            || after.starts_with(|next: char| is_word(next) || next == '(')
+        {
+            return false;
+        }
+
+        let before = before.trim_end_matches(' ');
+        let last_word = before.rsplit(|character| !is_word(character)).next().unwrap_or_default();
+        matches!(last_word, "for" | "as" | "lambda" | "const" | "let" | "var")
+            || before.ends_with(['(', ',', '|'])
+            || after.trim_start_matches(' ').starts_with(['=', ','])
+    })
+}
+
+/// Whether a placeholder with `name` is in a format string of Python, or follows the `$` of JavaScript or the `#` of Ruby.
+fn is_interpolated(text: &str, name: &str) -> bool {
+    let has_name =
+        |piece: Piece<'_>| matches!((piece, name), (Piece::Index, "index") | (Piece::Input | Piece::Field(_), "input"));
+    let has_sigil = |piece: Piece<'_>| matches!(piece, Piece::Text(plain) if plain.ends_with(['$', '#']));
+    if pieces(text).zip(pieces(text).skip(1)).any(|(before, piece)| has_sigil(before) && has_name(piece)) {
+        return true;
+    }
+
+    ['"', '\''].into_iter().any(|quote| {
+        // Triple quotes leave empty parts.
+        let parts = text.split(quote).filter(|part| !part.is_empty());
+        let mut before = "";
+        for part in parts {
+            let prefix = before.trim_end_matches('\\').rsplit(|character| !is_word(character)).next();
+            let is_f_string = matches!(prefix, Some("f" | "F" | "rf" | "fr"));
+            if is_f_string && pieces(part).any(has_name) || part.starts_with(".format(") && pieces(before).any(has_name) {
+                return true;
+            }
+            before = part;
+        }
+        false
+    })
+}
+
 /// Whether the text after `{input.` is more likely a block of code, as in `{input.trim()}`, than the name of a field.
 fn is_code(name: &str) -> bool {
     name.contains([';', '=', '"', '\n']) || name.contains("()")
@@ -197,6 +278,28 @@ mod tests {
     fn checked(text: &str, inputs: &[&str]) -> Result<(), (usize, String)> {
         let inputs: Vec<String> = inputs.iter().map(|input| (*input).to_owned()).collect();
         Usage::of([text]).check_fields(&inputs).map_err(|error| (error.task, error.to_string()))
+    }
+
+    #[test]
+    fn variables_of_a_script_are_left_alone_or_refused() {
+        for text in ["for index in a b; do printf %s ${index}; done", "input=Z; echo ${input}"] {
+            assert!(pieces(text).all(|piece| matches!(piece, Piece::Text(_))), "{text}");
+        }
+
+        for (text, expected) in [
+            (r#"[f"{index}" for index in "ab"]"#, Some("index")),
+            ("for n, index in x: print(f'''a {index}''')", Some("index")),
+            (r#"input = 1; print("{input}".format(input=input))"#, Some("input")),
+            ("list.map(input => `${input.name}`)", Some("input")),
+            (r##"3.times { |index| puts "#{index}" }"##, Some("index")),
+            ("for index in a b; do echo ${index} {index}; done", None),
+            (r#"print(f"index {index} of {names.index(x)}")"#, None),
+            (r#"index = {index}; print(f"{name}")"#, None),
+            (r#"[f"{literal:index}" for index in "ab"]"#, None),
+            ("echo costs ${input.price}", None),
+        ] {
+            assert_eq!(check_unambiguous([text]).err().map(|error| error.name), expected, "{text}");
+        }
     }
 
     #[test]

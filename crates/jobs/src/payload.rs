@@ -16,7 +16,7 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use types::volume::Mode;
 
-use api::placeholders::{FieldError, Fields, Piece, Usage, pieces};
+use api::placeholders::{FieldError, Fields, Piece, Usage, check_unambiguous, pieces};
 pub use api::rules::{INPUT_GLOBAL, TASK_VARIABLES};
 pub use error::PayloadError;
 
@@ -229,6 +229,9 @@ impl Payload {
                 let parsed = serde_json::from_str::<IgnoredAny>(input);
                 parsed.map_err(|error| PayloadError::NotJson { task, why: error.to_string() })?;
             }
+        }
+        if !self.options.is_literal {
+            check_unambiguous(self.texts()).map_err(PayloadError::Ambiguous)?;
         }
         self.usage().check_fields(inputs).map_err(PayloadError::Field)?;
         self.check_longest()

@@ -1,6 +1,6 @@
 //! Checks a job's placeholders against its inputs before it is submitted, so that errors can name the file and the line.
 
-use api::placeholders::{Piece, Usage, pieces};
+use api::placeholders::{Usage, check_unambiguous};
 use api::rules::{INPUT_GLOBAL, TASK_VARIABLES};
 
 use super::error::JobError;
@@ -15,6 +15,9 @@ pub(super) fn check(request: &JobRequest, origin: &Origin) -> Result<(), JobErro
     {
         return Err(JobError::ZeroByte { place: origin.of(task) });
     }
+    if request.placeholders {
+        check_unambiguous(texts(request)).map_err(|error| JobError::Field { field: "placeholders", why: error.to_string() })?;
+    }
     usage(request).check_fields(inputs).map_err(|error| JobError::Placeholder {
         place: if inputs.is_empty() { "-n".to_owned() } else { origin.of(error.task) },
         why: error.to_string(),
@@ -23,7 +26,8 @@ pub(super) fn check(request: &JobRequest, origin: &Origin) -> Result<(), JobErro
 
 /// Returns whether the job's code may read the global `INPUT`. If it cannot, its inputs are not parsed as JSON.
 pub(super) fn may_read_input(request: &JobRequest) -> bool {
-    matches!(&request.work, Work::Eval(code) if code.contains(INPUT_GLOBAL) || !(usage(request).has_input() || request.placeholders && code.contains("{index}")))
+    let usage = usage(request);
+    matches!(&request.work, Work::Eval(code) if code.contains(INPUT_GLOBAL) || !(usage.has_input() || usage.index))
 }
 
 /// Returns warnings about ignored variables and likely mistakes in placeholders.
@@ -32,14 +36,6 @@ pub(super) fn warnings(request: &JobRequest) -> Vec<String> {
     let mut warnings: Vec<String> = reserved.map(|name| format!("the value for {name} is ignored: farfork sets it")).collect();
     if !request.placeholders {
         return warnings;
-    }
-    for name in ["index", "input"] {
-        if texts(request).any(|text| is_own_variable(text, name)) {
-            warnings.push(format!(
-                "{{{name}}} looks like a variable of your script, but is a placeholder and will be replaced; \
-                 write {{literal:{name}}} to keep it, or pass --no-placeholders"
-            ));
-        }
     }
     let Inputs::List(inputs) = &request.inputs else {
         if usage(request).input {
@@ -83,25 +79,6 @@ fn script(arguments: &[String]) -> Option<&String> {
     (flag.starts_with('-') && !flag.starts_with("--") && flag.ends_with(letter)).then_some(code)
 }
 
-/// Whether `{name}` is probably the script's own variable and not meant as a placeholder: it follows a `$`, or it is in Python
-/// code that formats strings and has a variable of that name.
-fn is_own_variable(text: &str, name: &str) -> bool {
-    let is_word = |c: char| c.is_alphanumeric() || c == '_';
-    let (mut is_used, mut is_named, mut after_dollar) = (false, false, false);
-    for piece in pieces(text) {
-        match (piece, name) {
-            (Piece::Index, "index") | (Piece::Input | Piece::Field(_), "input") if after_dollar => return true,
-            (Piece::Index, "index") | (Piece::Input | Piece::Field(_), "input") => is_used = true,
-            (Piece::Text(plain), _) => is_named |= plain.split(|c| !is_word(c)).any(|word| word == name),
-            _ => {}
-        }
-        after_dollar = matches!(piece, Piece::Text(plain) if plain.ends_with('$'));
-    }
-    let is_prefix = |before: &str| matches!(before.rsplit(|c| !is_word(c)).next(), Some("f" | "F" | "rf" | "fr"));
-    let has_f_string = text.match_indices(['"', '\'']).any(|(at, _)| is_prefix(&text[..at]));
-    is_used && is_named && (has_f_string || text.contains(".format("))
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::spec::{InputsFrom, Spec};
@@ -140,15 +117,18 @@ mod tests {
     }
 
     #[test]
+    fn ambiguous_placeholder_is_a_usage_error() {
+        let error = spec(eval("[f\"{index}\" for index in 'ab']"), InputsFrom::Count(1)).request().unwrap_err();
+        assert!(error.to_string().contains("write {literal:index}"), "{error}");
+        assert_eq!(error.code(), types::ExitCode::Usage);
+    }
+
+    #[test]
     fn likely_mistakes_get_a_warning() {
         let warned = |work, input: &str| warnings(&spec(work, InputsFrom::List(vec![input.to_owned()])).request().unwrap());
-        for (work, input, expected) in [
-            (sh("for index in a b; do echo ${index}; done"), "1", "write {literal:index}"),
-            (sh("input=Z; echo ${input}"), "1", "write {literal:input}"),
-            (eval("[f\"{index}\" for index in 'ab']"), "1", "write {literal:index}"),
-            (eval("print(\"{input}\")"), "a", "use the variable INPUT"),
-            (sh("echo {input}"), "a", "FARFORK_INPUT"),
-        ] {
+        for (work, input, expected) in
+            [(eval("print(\"{input}\")"), "a", "use the variable INPUT"), (sh("echo {input}"), "a", "FARFORK_INPUT")]
+        {
             let warnings = warned(work, input);
             assert!(warnings.len() == 1 && warnings[0].contains(expected), "{warnings:?}");
         }

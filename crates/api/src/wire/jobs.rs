@@ -157,7 +157,8 @@ pub enum Inputs {
 ///
 /// In the command, in the code and in the values of `env`, the placeholders `{index}`, `{input}` and `{input.NAME}` are
 /// replaced by the task's number, its input, and a field of an input that is a JSON object. A job is refused if an input lacks
-/// such a field. `{literal:index}` becomes `{index}`, and likewise for the others.
+/// such a field. `{literal:index}` becomes `{index}`, and likewise for the others. `${index}` and `${input}` are left to the
+/// shell. A job is refused if its script has a variable `index` or `input` that a placeholder in a format string may stand for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Work {

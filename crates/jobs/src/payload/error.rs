@@ -2,7 +2,7 @@
 
 use thiserror::Error;
 
-use api::placeholders::FieldError;
+use api::placeholders::{AmbiguousError, FieldError};
 
 /// Reason why a payload is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -28,6 +28,8 @@ pub enum PayloadError {
         _0
     )]
     Field(FieldError),
+    #[error(transparent)]
+    Ambiguous(AmbiguousError),
     #[error("input {task} is not JSON: {why}")]
     NotJson { task: usize, why: String },
     #[error("egress rules need a network")]

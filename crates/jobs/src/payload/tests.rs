@@ -40,6 +40,7 @@ fn placeholders_are_filled_in_and_other_text_is_unchanged() {
         ("{{index}} \\{index}", "{0} \\0"),
         ("${literal:index} {literal:input.b} {literal:literal:input}", "${index} {input.b} {literal:input}"),
         ("{literal:other}", "{literal:other}"),
+        ("${index} ${input} ${input.n}", "${index} ${input} $7.10"),
     ] {
         let payload = exec(&["cmd", text], list(&[input]));
         assert_eq!(payload.check(), Ok(()));
@@ -48,6 +49,15 @@ fn placeholders_are_filled_in_and_other_text_is_unchanged() {
     // Placeholders that appear inside an input are not expanded.
     let tricky = exec(&["cmd", "{input}"], list(&["{index}"])).exec(FIRST).unwrap();
     assert_eq!((tricky.arguments[1].as_str(), tricky.environment[0].1.as_str()), ("{index}", "0 of {index}"));
+}
+
+#[test]
+fn ambiguous_placeholder_is_refused() {
+    let mut payload = exec(&["python3", "-c", "[f'{index}' for index in 'ab']"], Inputs::Count(1));
+    assert!(matches!(payload.check(), Err(PayloadError::Ambiguous(_))));
+
+    payload.options.is_literal = true;
+    assert_eq!(payload.check(), Ok(()));
 }
 
 #[test]
