@@ -244,6 +244,12 @@ impl Payload {
         Terms { egress, rate_limits: self.rate_limits, volumes: self.volumes.clone(), ..Terms::default() }
     }
 
+    /// Returns the name of a volume that keeps what the job's task writes, if there is one.
+    #[must_use]
+    pub fn written_volume(&self) -> Option<&str> {
+        self.volumes.iter().find(|mount| mount.is_persistent()).map(|mount| mount.name.as_str())
+    }
+
     /// Returns the number that a task sees.
     fn number(&self, task: u32) -> String {
         self.task_numbers.get(task as usize).unwrap_or(&task).to_string()

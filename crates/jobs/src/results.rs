@@ -183,6 +183,11 @@ impl Results {
                 result.detail = without_record(outcome, stopped::of(state, id, task), found.absent == 0);
             }
 
+            if let Some(volume) = payload.and_then(Payload::written_volume).filter(|_| outcome.is_retryable()) {
+                let note = format!("the task is not retried, because it may have written to volume {volume}");
+                result.detail = Some(result.detail.take().into_iter().chain([note]).collect::<Vec<_>>().join("; "));
+            }
+
             let has_own_limit = payload.is_some_and(|payload| payload.output_limit != OUTPUT_BYTES);
             result.is_cut_requested = has_own_limit && result.cut_bytes > 0;
             result

@@ -118,7 +118,8 @@ impl Submission {
             },
             spread: if request.spread == JobSpread::Pack { Spread::Pack } else { Spread::Spread },
             labels,
-            retries: request.retries,
+            // A retry would repeat its writes on top of those that the volume has kept.
+            retries: if payload.written_volume().is_some() { 0 } else { request.retries },
             lasts_ms: request.deadline_ms,
             max_parallel: request.max_parallel,
             replicas: request.replicas,

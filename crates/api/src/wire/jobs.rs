@@ -65,7 +65,7 @@ pub struct JobRequest {
     #[schema(default = 1, minimum = 1, maximum = 16)]
     pub replicas: u8,
     /// Number of retries of a task after an infrastructure failure, such as a lost node or a lack of capacity; 2 by default, at
-    /// most 100.
+    /// most 100. A task with a volume in the mode `rw` is never retried.
     #[serde(default = "two")]
     #[schema(default = 2, maximum = 100)]
     pub retries: u32,
