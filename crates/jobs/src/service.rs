@@ -25,7 +25,7 @@ use storage::templates::Templates;
 use storage::volumes::resolve_for_job;
 use tenants::quotas::Quotas;
 use tokio::time::Instant;
-use types::{Digest, FullName, Guard, NodeId};
+use types::{Digest, FullName, Guard, NodeId, Reason};
 
 use crate::JobRunner;
 use crate::calls::{self, OutputsRequest};
@@ -35,7 +35,7 @@ use crate::labels::required_labels;
 use crate::outputs::{OutputsResponse, Printed, Record, blocking};
 use crate::payload::{self, Payload};
 use crate::results::ANSWER_BYTES;
-use crate::uploads;
+use crate::{stopped, uploads};
 
 /// Default CPU share of a task, in thousandths of a CPU.
 const TASK_CPU_MILLIS: u64 = 10;
@@ -282,7 +282,7 @@ impl Jobs {
                 Task::Placed { node, .. } => nodes.entry(node).or_default().placed += count,
                 Task::Done { outcome, output } => {
                     let is_success = outcome == Outcome::Exited(0);
-                    if let Some(output) = output {
+                    if let Some(output) = output.filter(|_| !is_cancelled(task)) {
                         let on_node = nodes.entry(state.current_id(output.node)).or_default();
                         *(if is_success { &mut on_node.succeeded } else { &mut on_node.failed }) += count;
                     }
@@ -637,7 +637,21 @@ pub(crate) fn row(state: &State, id: JobId, job: &Job) -> JobRow {
         is_ended: job.ended.is_some(),
         tasks: job.spec.count,
         counts: counts(job),
+        cancelled: cancelled(job),
     }
+}
+
+fn cancelled(job: &Job) -> u32 {
+    if job.tasks.counts().failed == 0 {
+        return 0;
+    }
+    job.tasks.iter().filter(|(_, task)| is_cancelled(*task)).map(|(range, _)| range.end - range.start).sum()
+}
+
+/// Whether a task has ended because its job was cancelled. One whose machine was killed has an output of its own attempt.
+fn is_cancelled(task: Task) -> bool {
+    let Task::Done { outcome: Outcome::Failed(Reason::Killed), output } = task else { return false };
+    output.is_none_or(|output| stopped::is_stop_epoch(output.epoch))
 }
 
 /// Explains, node by node, why waiting tasks are not placed. `not_on` is a node on which the tasks have already failed.

@@ -8,7 +8,7 @@ use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use super::tally::{OnNode, Tally};
 use crate::cli::output::{one_line, printable, time};
 use crate::cli::size;
-use api::wire::JobAnswer;
+use api::wire::{JobAnswer, JobRow};
 
 /// Maximum number of nodes shown, to fit a terminal.
 const NODES_SHOWN: usize = 8;
@@ -89,7 +89,7 @@ fn line(tally: &Tally, answer: &JobAnswer) -> String {
         Some(why) => format!("  waits: {why}"),
         None => String::new(),
     };
-    let (placed, running, failed) = (counts.placed, all.running, counts.failed);
+    let (placed, running, failed) = (counts.placed, all.running, answer.job.failed());
     format!("{placed} placed, {running} running, {failed} failed, {rate} forks/s, {streamed} streamed{why}")
 }
 
@@ -105,16 +105,34 @@ pub(in crate::cli) fn tasks_in_words(count: u32) -> String {
     if count == 1 { "1 task".to_owned() } else { format!("{count} tasks") }
 }
 
+/// Formats the number of failed tasks for each reason, such as `2 by EXIT`. Cancelled tasks do not count.
+pub(super) fn failures(answer: &JobAnswer) -> Vec<String> {
+    let mut failures = Vec::new();
+    for (reason, count) in &answer.reasons {
+        let cancelled = if reason == types::Reason::Killed.code() { answer.job.cancelled } else { 0 };
+        if *count > cancelled {
+            failures.push(format!("{} by {reason}", count - cancelled));
+        }
+    }
+    failures
+}
+
+/// Formats the number of cancelled tasks as a further item of a list, if there are any.
+pub(super) fn cancelled(job: &JobRow) -> String {
+    if job.cancelled == 0 { String::new() } else { format!(", {} cancelled", job.cancelled) }
+}
+
 /// Formats the summary of a finished or running job.
 fn summary(tally: &Tally, answer: &JobAnswer) -> String {
     let (job, all) = (&answer.job, tally.all());
     let counts = job.counts;
     let took = time(job.for_ms.saturating_mul(1_000));
-    let mut text = format!("{} in {took}: {} succeeded, {} failed", tasks_in_words(job.tasks), counts.succeeded, counts.failed);
-    let reasons: Vec<String> = answer.reasons.iter().map(|(reason, count)| format!("{count} by {reason}")).collect();
+    let mut text = format!("{} in {took}: {} succeeded, {} failed", tasks_in_words(job.tasks), counts.succeeded, job.failed());
+    let reasons = failures(answer);
     if !reasons.is_empty() {
         text.push_str(&format!(" ({})", reasons.join(", ")));
     }
+    text.push_str(&cancelled(job));
     if !job.is_ended {
         text.push_str(&format!(", {} waiting, {} placed", counts.waiting, counts.placed));
     }

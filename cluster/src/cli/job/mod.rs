@@ -263,7 +263,7 @@ fn listed(answer: &JobsAnswer) -> String {
             state(job).to_owned(),
             job.tasks.to_string(),
             job.counts.succeeded.saturating_add(job.counts.failed).to_string(),
-            job.counts.failed.to_string(),
+            job.failed().to_string(),
             size::in_short(Duration::from_millis(job.age_ms)),
         ]
     });
@@ -272,6 +272,7 @@ fn listed(answer: &JobsAnswer) -> String {
 
 fn state(job: &JobRow) -> &'static str {
     match job.is_ended {
+        true if job.cancelled > 0 => "cancelled",
         true if job.counts.failed > 0 => "failed",
         true => "succeeded",
         false if job.counts.placed == 0 => "waiting",
@@ -284,7 +285,12 @@ fn in_short(job: &JobRow) -> String {
     let counts = job.counts;
     let going = if job.is_ended { String::new() } else { format!(", {} waiting, {} placed", counts.waiting, counts.placed) };
     let (id, tasks, state) = (short(&job.id), job.tasks, state(job));
-    format!("job {id}: {state}; of {tasks} tasks {} succeeded, {} failed{going}", counts.succeeded, counts.failed)
+    format!(
+        "job {id}: {state}; of {tasks} tasks {} succeeded, {} failed{}{going}",
+        counts.succeeded,
+        job.failed(),
+        display::cancelled(job)
+    )
 }
 
 fn shown(answer: &JobAnswer) -> String {
@@ -298,11 +304,11 @@ fn shown(answer: &JobAnswer) -> String {
     let for_ms = time(job.for_ms.saturating_mul(1_000));
     text.push_str(&line("state", &format!("{}, {} {for_ms}", state(job), if job.is_ended { "took" } else { "for" })));
     let counts = job.counts;
-    let (waiting, placed, succeeded, failed) = (counts.waiting, counts.placed, counts.succeeded, counts.failed);
+    let (waiting, placed, succeeded, failed) = (counts.waiting, counts.placed, counts.succeeded, job.failed());
     let tasks = format!("{}: {waiting} waiting, {placed} placed, {succeeded} succeeded, {failed} failed", job.tasks);
-    text.push_str(&line("tasks", &tasks));
-    for (reason, count) in &answer.reasons {
-        text.push_str(&line("failed", &format!("{count} by {reason}")));
+    text.push_str(&line("tasks", &format!("{tasks}{}", display::cancelled(job))));
+    for failure in display::failures(answer) {
+        text.push_str(&line("failed", &failure));
     }
     for why in &answer.why_waiting {
         text.push_str(&line("waits", why));
@@ -342,6 +348,18 @@ mod tests {
         let listed = listed(&JobsAnswer { jobs: vec![answer.job] });
         assert!(listed.lines().nth(1).unwrap().starts_with("deadbeef  square  python    running     10     5       1  "));
         assert_eq!(state(&samples::job(3, 3, 0).job), "succeeded");
+    }
+
+    #[test]
+    fn cancelled_tasks_have_not_failed() {
+        let mut answer = samples::job(10, 4, 6);
+        answer.job.cancelled = 5;
+        answer.reasons = [("EXIT".to_owned(), 1), ("KILLED".to_owned(), 5)].into();
+
+        assert_eq!(in_short(&answer.job), "job deadbeef: cancelled; of 10 tasks 4 succeeded, 1 failed, 5 cancelled");
+        assert!(!shown(&answer).contains("KILLED"));
+        let summary = display::Display::start(true).summary(&answer);
+        assert_eq!(summary, "10 tasks in 4.21 s: 4 succeeded, 1 failed (1 by EXIT), 5 cancelled\n");
     }
 
     #[test]

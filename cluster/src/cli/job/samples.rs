@@ -21,6 +21,7 @@ pub(super) fn job(tasks: u32, succeeded: u32, failed: u32) -> JobAnswer {
             is_ended: placed == 0,
             tasks,
             counts: TaskCounts { waiting: 0, placed, succeeded, failed },
+            cancelled: 0,
         },
         reasons: [("EXIT".to_owned(), failed)].into_iter().filter(|(_, count)| *count > 0).collect(),
         nodes: Vec::new(),

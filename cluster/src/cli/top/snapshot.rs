@@ -186,7 +186,7 @@ impl Job {
             waiting: row.counts.waiting,
             placed: row.counts.placed,
             succeeded: row.counts.succeeded,
-            failed: row.counts.failed,
+            failed: row.failed(),
             is_ended: row.is_ended,
             tasks_per_s,
         }

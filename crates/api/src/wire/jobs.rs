@@ -226,6 +226,17 @@ pub struct JobRow {
     pub tasks: u32,
     /// Number of tasks in each state.
     pub counts: TaskCounts,
+    /// Number of the tasks in `counts.failed` that ended because the job was cancelled.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub cancelled: u32,
+}
+
+impl JobRow {
+    /// Returns the number of tasks that have failed without being cancelled.
+    #[must_use]
+    pub fn failed(&self) -> u32 {
+        self.counts.failed.saturating_sub(self.cancelled)
+    }
 }
 
 /// Number of a job's tasks in each state. The numbers add up to all of its tasks.
@@ -266,7 +277,7 @@ pub struct JobOnNode {
     pub placed: u32,
     /// Number of tasks that succeeded on the node.
     pub succeeded: u32,
-    /// Number of tasks that failed on the node.
+    /// Number of tasks that failed on the node, without cancelled ones.
     pub failed: u32,
     /// Counters reported by the node; `null` if it did not respond in time, or has done nothing for the job since it started.
     pub here: Option<JobHere>,
@@ -456,9 +467,8 @@ pub struct ResultsQuery {
     pub from: u32,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's interface")]
-fn is_zero(number: &u64) -> bool {
-    *number == 0
+fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
+    *number == T::default()
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's interface")]

@@ -190,7 +190,8 @@ fn drain_copies_the_outputs_of_a_job_that_is_still_running() {
         let revoked = node.cli(&["node", "revoke", other]);
         assert!(revoked.code == Some(0) && !revoked.err.contains(&id), "{revoked:?}");
     }
-    node.json(&["job", "cancel", &id]);
+    let cancelled = node.json(&["job", "cancel", &id])["job"].clone();
+    assert_eq!(cancelled["cancelled"].as_u64().unwrap_or(0), cancelled["counts"]["failed"].as_u64().unwrap(), "{cancelled}");
     ended(node, &id);
     let first = node.cli(&["job", "results", &id]).out.lines().next().map(|line| serde_json::from_str::<Value>(line).unwrap());
     assert!(first.as_ref().is_some_and(|first| first["is_success"] == true && first["is_output_lost"] != true), "{first:?}");
