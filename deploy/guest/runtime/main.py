@@ -11,6 +11,7 @@ or newer. A module can register a hook for each fork:
 
 from __future__ import annotations
 
+import _ast
 import contextlib
 import gc
 import importlib
@@ -27,6 +28,7 @@ import traceback
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
+    from types import CodeType
     from typing import Any, TextIO
 
     Hook = Callable[[bytes], object]
@@ -150,15 +152,26 @@ def _collected(response: Message) -> Iterator[None]:
             response[name] = "" if buffer.closed else buffer.getvalue().decode(errors="replace")
 
 
+def _compile(code: str) -> list[CodeType]:
+    """Compiles code into parts to run in order. If it ends with an expression, that is the last part."""
+    with contextlib.suppress(SyntaxError):
+        return [compile(code, "<eval>", "eval")]
+
+    tree: Any = compile(code, "<eval>", "exec", _ast.PyCF_ONLY_AST)
+    if not (tree.body and isinstance(tree.body[-1], _ast.Expr)):
+        return [compile(tree, "<eval>", "exec")]
+
+    last = _ast.Expression(tree.body.pop().value)
+    return [compile(tree, "<eval>", "exec"), compile(last, "<eval>", "eval")]
+
+
 def _run(code: str) -> str | None:
     global _is_evaluating
-    try:
-        compiled = compile(code, "<eval>", "eval")
-    except SyntaxError:
-        compiled = None
+    parts = _compile(code)
     _is_evaluating = True
     try:
-        value = eval(compiled or compile(code, "<eval>", "exec"), namespace)
+        for part in parts:
+            value = eval(part, namespace)
         return None if value is None else repr(value)
     finally:
         _is_evaluating = False

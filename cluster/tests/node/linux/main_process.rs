@@ -27,12 +27,14 @@ fn real_eval_returns_all_output_and_can_be_interrupted() {
     let node = node_with(PYTHON);
     let machine = &fork(&node, PYTHON, 1)[0];
     let code = "import os, sys\nprint('a')\nprint('b', file=sys.stderr)\nos.system('echo c; echo d >&2')\n\
-                sys.stdout.buffer.write(b'e')";
+                _ = sys.stdout.buffer.write(b'e')";
     let said = node.cli(&["eval", machine, code]);
     assert_eq!((said.code, said.out.as_str(), said.err.as_str()), (Some(0), "a\nc\ne", "b\nd\n"));
     let result = node.json(&["eval", machine, code]);
     assert!(result["stdout"] == "a\nc\ne" && result["stderr"] == "b\nd\n" && result["ok"] == true, "{result}");
     assert_eq!(eval(&node, machine, "print('x' * 3_000_000)").len(), 3_000_000, "more than a response holds");
+
+    assert_eq!(eval(&node, machine, "import math; math.sqrt(16)"), "4.0", "the last expression is the value");
 
     let pool =
         "import multiprocessing\ndef twice(x): return 2 * x\nwith multiprocessing.Pool(2) as p: print(p.map(twice, [1, 2]))";

@@ -96,7 +96,7 @@ pub struct EvalRequest {
 pub struct EvalAnswer {
     /// Whether the code has finished without an exception.
     pub ok: bool,
-    /// Value of the code if it is an expression, as the main process prints it.
+    /// Value of the code if it ends with an expression, as the main process prints it.
     pub value: Option<String>,
     /// The exception in one line, or an empty string.
     pub error: String,
