@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use agent::client::FARFORK_FAILURE_STATUS;
 use agent::protocol::{Exec, Exit, Failed, FromAgent, PIECE, ToAgent};
 use agent::sandbox::{ProgramAction, ProgramSelector, Running, Spawn};
 use clap::Args;
@@ -12,7 +13,7 @@ use super::error::CliError;
 use super::exec::{read_input, report_exit, write};
 use super::guest::{self, AgentReceiver, Guest, GuestError};
 use super::names::machine;
-use super::output::table;
+use super::output::{one_line, table};
 use super::{Context, ls};
 
 /// Guest errnos: the program's input buffer is full (`EAGAIN`), and the program does not exist (`ESRCH`).
@@ -44,9 +45,10 @@ pub struct PsArguments {
     quiet: bool,
 }
 
-/// Show a named program's output from now on, until it exits
+/// Show a named program's output so far, and then until it exits
 ///
-/// Exit codes are those of `farfork exec`. Ctrl-C leaves the program running.
+/// The last 1 MiB of output is kept. Exit codes are those of `farfork exec`, with 125 in place of 0 if earlier output is missing.
+/// Ctrl-C leaves the program running.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -110,7 +112,16 @@ pub(crate) async fn attach(arguments: AttachArguments, context: &Context) -> Res
     let AttachArguments { id, program, interactive } = arguments;
     let which = program.parse().map_or_else(|_| ProgramSelector::Tag(program.clone()), ProgramSelector::Pid);
     let mut guest = connect(&id, context).await?;
-    guest.sender.send(&ToAgent::Show(which)).await?;
+    let request = if guest.capabilities().await?.program_inputs {
+        ToAgent::Replay(which)
+    } else {
+        stderr_line!(
+            "warning: earlier output is missing, because the template's agent is too old to keep it; rebuild the template"
+        );
+        ToAgent::Show(which)
+    };
+
+    guest.sender.send(&request).await?;
     let shown = show(guest, &id, &program, interactive, context).await;
     shown.map_err(|error| match error {
         CliError::Guest(GuestError::Failed(Failed { errno: ESRCH, .. })) => {
@@ -161,10 +172,16 @@ async fn show(guest: Guest, id: &str, name: &str, interactive: bool, context: &C
 
 async fn print_all(receiver: &mut AgentReceiver) -> Result<Exit, CliError> {
     let (mut stdout, mut stderr) = (tokio::io::stdout(), tokio::io::stderr());
+    let mut is_complete = true;
     loop {
         match receiver.receive().await? {
             FromAgent::Stdout(bytes) | FromAgent::Terminal(bytes) => write(&mut stdout, &bytes).await?,
             FromAgent::Stderr(bytes) => write(&mut stderr, &bytes).await?,
+            FromAgent::Warning(loss) => {
+                stderr_line!("warning: {}", one_line(&loss));
+                is_complete = false;
+            }
+            FromAgent::Exited(Exit::Status(0)) if !is_complete => return Ok(Exit::Status(FARFORK_FAILURE_STATUS.into())),
             FromAgent::Exited(exit) => return Ok(exit),
             _ => return Err(GuestError::Unexpected.into()),
         }

@@ -41,7 +41,7 @@ fn real_named_programs_outlive_exec_and_continue_in_branches() {
     for (machine, which) in [(machine.as_str(), "counter"), (branch, "counter"), (branch, &pid)] {
         let mut attached = show(&["attach", machine, which]);
         let seen: Vec<String> = lines(attached.stdout.take()).take(3).collect();
-        assert!(seen.iter().all(|line| line.starts_with("line ")) && seen[0] != "line 1", "{seen:?}");
+        assert!(seen == ["line 1", "line 2", "line 3"], "{seen:?}");
         attached.kill().unwrap();
         wait(&mut attached);
     }
@@ -52,8 +52,13 @@ fn real_named_programs_outlive_exec_and_continue_in_branches() {
     idle.stdout.take();
     idle.kill().unwrap();
     wait(&mut idle);
-    // Attaching to a program that has already exited returns its exit status.
-    assert_eq!(node.cli(&["attach", machine, "counter"]).code, Some(7));
+    // Attaching to a program that has already exited returns its output and exit status.
+    let ended = node.cli(&["attach", machine, "counter"]);
+    assert!(ended.code == Some(7) && ended.out.starts_with("line 1\n"), "{ended:?}");
+    let flood = node.cli(&["exec", machine, "--name", "flood", "--", "head", "-c", "1200000", "/dev/zero"]);
+    assert_eq!((flood.code, flood.out.len()), (Some(0), 1_200_000));
+    let cut = node.cli(&["attach", machine, "flood"]);
+    assert!(cut.code == Some(125) && cut.err.contains("no longer kept"), "{}", cut.err);
     let unknown = node.cli(&["attach", machine, "nothing"]);
     assert!(unknown.code == Some(125) && unknown.err.contains("no program named nothing is running"), "{unknown:?}");
 }

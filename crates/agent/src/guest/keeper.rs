@@ -1,7 +1,7 @@
 //! The thread that supervises a spawned program: it writes the program's input and forwards its output to all attached viewers.
 //!
 //! The program runs as long as one viewer keeps up; a viewer that falls too far behind is disconnected. If all viewers are
-//! behind, the program blocks. If there are none, its output is discarded.
+//! behind, the program blocks. With or without viewers, its latest output is kept for those that attach later.
 
 use std::collections::VecDeque;
 use std::io::{Read, Write};
@@ -15,6 +15,7 @@ use rustix::net::{RecvFlags, SendFlags};
 use rustix::process::{Pid, Signal, kill_process_group};
 use vsock::VsockStream;
 
+use super::history::History;
 use super::log;
 use super::programs::{Order, ProgramHandle, Programs};
 use super::reaper::Reaper;
@@ -44,6 +45,8 @@ pub(super) struct Keeper {
     deadline: Option<Instant>,
     is_overdue: bool,
     log: Option<Log>,
+    /// Empty if `log` has the output.
+    history: History,
 }
 
 /// A connection that is attached to the program's output.
@@ -67,7 +70,17 @@ impl Keeper {
     pub(super) fn new(program: Program, handle: Arc<ProgramHandle>, deadline_ms: Option<u64>, log: Option<Log>) -> Self {
         let deadline = deadline_ms.and_then(|timeout_ms| Instant::now().checked_add(Duration::from_millis(timeout_ms)));
         let (input, viewers) = (VecDeque::new(), Vec::new());
-        Self { program, handle, input, is_input_over: false, viewers, deadline, is_overdue: false, log }
+        Self {
+            program,
+            handle,
+            input,
+            is_input_over: false,
+            viewers,
+            deadline,
+            is_overdue: false,
+            log,
+            history: History::default(),
+        }
     }
 
     /// Relays the program's input and output until it has exited and all attached clients have been sent its exit status.
@@ -106,9 +119,16 @@ impl Keeper {
         }
         let exit = reaper.wait(self.program.pid);
         let end = if self.is_overdue { FromAgent::Overdue } else { FromAgent::Exited(exit) };
+
+        // The client of an unnamed program that is still attached has all of its output.
+        if !self.handle.has_tag() && !self.viewers.is_empty() {
+            self.history.shrink_to(0);
+        }
+
         // Record the exit and apply the commands that are still queued, so that a client that has just attached gets the
         // status.
-        self.apply(programs.ended(&self.handle, &end));
+        self.apply(programs.ended(&self.handle, &end, self.history.clone()));
+        self.history = History::default();
         self.broadcast(&end);
         self.finish();
     }
@@ -116,9 +136,14 @@ impl Keeper {
     fn apply(&mut self, orders: Vec<Order>) {
         for order in orders {
             match order {
-                Order::Show(stream) => {
+                Order::Show { stream, replays } => {
                     let mut viewer = Viewer { stream, unsent: VecDeque::new(), is_gone: false };
                     viewer.enqueue(&FromAgent::Started { pid: self.program.pid });
+                    if replays {
+                        for message in self.history.replay() {
+                            viewer.enqueue(&message);
+                        }
+                    }
                     self.viewers.push(viewer);
                 }
                 Order::Input(bytes) => {
@@ -202,11 +227,16 @@ impl Keeper {
     fn forward_output(&mut self, number: usize) -> usize {
         let Some(buffer) = self.read(number) else { return 0 };
         let count = buffer.len();
-        self.broadcast(&match number {
+        let message = match number {
             _ if self.program.terminal.is_some() => FromAgent::Terminal(buffer),
             0 => FromAgent::Stdout(buffer),
             _ => FromAgent::Stderr(buffer),
-        });
+        };
+
+        self.broadcast(&message);
+        if self.log.is_none() {
+            self.history.push(&message);
+        }
         count
     }
 

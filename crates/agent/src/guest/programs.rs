@@ -13,6 +13,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process_group};
 use vsock::VsockStream;
 
+use super::history::History;
 use super::isolation::Isolation;
 use super::keeper::{Keeper, Log};
 use super::response::{failed, respond};
@@ -23,6 +24,8 @@ use crate::sys;
 
 /// Number of exited programs whose status is remembered.
 const ENDED_MAX: usize = 64;
+/// Maximum size of the output that is kept of those programs together.
+const ENDED_OUTPUT_BYTES_MAX: usize = 2 << 20;
 /// Maximum bytes of unread input that are buffered for one spawned program.
 const INPUT_MAX: usize = 1 << 20;
 
@@ -33,7 +36,14 @@ pub(super) struct Programs(Mutex<Table>);
 #[derive(Default)]
 struct Table {
     running: BTreeMap<i32, Arc<ProgramHandle>>,
-    ended: VecDeque<(Running, FromAgent)>,
+    ended: VecDeque<Ended>,
+}
+
+#[derive(Clone)]
+struct Ended {
+    info: Running,
+    end: FromAgent,
+    history: History,
 }
 
 /// The handle through which sessions reach a running program.
@@ -50,13 +60,17 @@ pub(super) struct ProgramHandle {
 
 /// A command from a session to the thread that supervises a spawned program (its keeper).
 pub(super) enum Order {
-    Show(VsockStream),
+    Show { stream: VsockStream, replays: bool },
     Input(Vec<u8>),
     InputEnd,
     Resize { rows: u16, columns: u16 },
 }
 
 impl ProgramHandle {
+    pub(super) fn has_tag(&self) -> bool {
+        self.info.tag.is_some()
+    }
+
     /// Takes the queued commands.
     pub(super) fn orders(&self) -> Vec<Order> {
         std::mem::take(&mut *self.orders.lock())
@@ -71,12 +85,17 @@ impl ProgramHandle {
 
 impl Programs {
     /// Records a program's exit and returns its remaining queued commands. No commands are queued after this.
-    pub(super) fn ended(&self, handle: &ProgramHandle, end: &FromAgent) -> Vec<Order> {
+    pub(super) fn ended(&self, handle: &ProgramHandle, end: &FromAgent, history: History) -> Vec<Order> {
         let mut table = self.lock();
         table.running.remove(&handle.info.pid);
-        table.ended.push_back((handle.info.clone(), end.clone()));
+        table.ended.push_back(Ended { info: handle.info.clone(), end: end.clone(), history });
         if table.ended.len() > ENDED_MAX {
             table.ended.pop_front();
+        }
+
+        let mut room_bytes = ENDED_OUTPUT_BYTES_MAX;
+        for ended in table.ended.iter_mut().rev() {
+            room_bytes -= ended.history.shrink_to(room_bytes);
         }
         handle.orders()
     }
@@ -95,8 +114,8 @@ impl Table {
         found.ok_or_else(|| Errno::SRCH.into())
     }
 
-    fn find_ended(&self, which: &ProgramSelector) -> Option<&(Running, FromAgent)> {
-        self.ended.iter().rfind(|(info, _)| match which {
+    fn find_ended(&self, which: &ProgramSelector) -> Option<&Ended> {
+        self.ended.iter().rfind(|Ended { info, .. }| match which {
             ProgramSelector::Pid(pid) => info.pid == *pid,
             ProgramSelector::Tag(tag) => info.tag.as_ref() == Some(tag),
         })
@@ -146,7 +165,7 @@ pub(super) fn begin(guest: &Guest, viewer: Option<VsockStream>, spawn: Spawn, is
     let started = started.map_err(|error| io::Error::new(error.kind(), format!("starting {name}: {error}")))?;
     let (arguments, environment, directory) = info;
     let info = Running { pid: started.pid, tag, arguments, environment, directory };
-    let orders = Mutex::new(viewer.into_iter().map(Order::Show).collect());
+    let orders = Mutex::new(viewer.into_iter().map(|stream| Order::Show { stream, replays: false }).collect());
     let handle = Arc::new(ProgramHandle {
         info,
         has_input: started.input.is_some(),
@@ -168,14 +187,20 @@ pub(super) fn begin(guest: &Guest, viewer: Option<VsockStream>, spawn: Spawn, is
 }
 
 /// Attaches this connection to a spawned program's output. If the program has already exited, sends its exit status instead.
-pub(super) fn show(guest: &Guest, stream: &mut VsockStream, which: &ProgramSelector) -> Result<(), FrameError> {
+/// If `replays`, its earlier output comes first.
+pub(super) fn show(guest: &Guest, stream: &mut VsockStream, which: &ProgramSelector, replays: bool) -> Result<(), FrameError> {
     let table = guest.programs.lock();
     let shown = match (table.find(which), table.find_ended(which)) {
-        (Ok(handle), _) => stream.try_clone().and_then(|viewer| handle.order(Order::Show(viewer))),
-        (Err(_), Some((info, end))) => {
-            let messages = [FromAgent::Started { pid: info.pid }, end.clone()];
+        (Ok(handle), _) => stream.try_clone().and_then(|viewer| handle.order(Order::Show { stream: viewer, replays })),
+        (Err(_), Some(ended)) => {
+            let Ended { info, end, history } = ended.clone();
             drop(table);
-            return messages.iter().try_for_each(|message| send(stream, message));
+
+            send(stream, &FromAgent::Started { pid: info.pid })?;
+            if replays {
+                history.replay().try_for_each(|message| send(stream, &message))?;
+            }
+            return send(stream, &end);
         }
         (Err(error), None) => Err(error),
     };
