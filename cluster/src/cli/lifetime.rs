@@ -24,7 +24,8 @@ pub struct TermsArguments {
     /// Name of the child, which every command accepts in place of its ID; only for a single child
     #[arg(long, value_parser = new_machine)]
     pub(super) name: Option<String>,
-    /// Set an environment variable for all programs that are started in the children; may be repeated
+    /// Set an environment variable for all programs that are started in the children; may be repeated. A fork of a built
+    /// template restarts its container image's command with it
     #[arg(short, long, value_name = "NAME=VALUE", value_parser = super::exec::variable)]
     pub(super) env: Vec<(String, String)>,
     /// Label each child, for `farfork ls --label`; may be repeated

@@ -65,6 +65,13 @@ impl Commands {
     /// If another process is writing to a file that a persistent volume would cover.
     pub(super) fn prepare_mounts(&self, mounts: &[Mount]) -> io::Result<()> {
         let mut state = self.0.lock();
+
+        // No volume is mounted there. The host announces it to restart the commands with the machine's variables.
+        if matches!(mounts, [only] if only.path == "/") {
+            state.taken_over.push("/".to_owned());
+            return stop();
+        }
+
         let (own, others): (Vec<Usage>, Vec<Usage>) =
             processes().map(|(pid, _)| Usage::of(pid)).partition(|usage| is_in_group(usage.pid));
         let image_volumes: Vec<PathBuf> = state.image_volumes.iter().map(|path| resolve(path)).collect();
@@ -105,8 +112,11 @@ pub(super) fn finish_mounts(guest: &Guest, stream: &mut VsockStream) -> Result<(
         log(&warning);
         send(stream, &FromAgent::Warning(warning))?;
     }
+
+    let cause = |path: &String| if path == "/" { "its variables".to_owned() } else { format!("the volume at {path}") };
+    let causes: Vec<String> = taken_over.iter().map(cause).collect();
     for program in &programs {
-        log(&format!("restarting the template's command on the volume at {}", taken_over.join(" and ")));
+        log(&format!("restarting the template's command, for {}", causes.join(" and ")));
         let response = launch(guest, program, open_group().ok());
         send(stream, &response)?;
         if matches!(response, FromAgent::Failed(_)) {

@@ -9,6 +9,7 @@ use api::ErrorCode;
 use api::wire::{Child, ExecAnswer, ExecRequest, ForkAnswer, ForkRequest};
 use membership::OperationError;
 use node::service::remote_fork_timeout;
+use node::volumes::Volume;
 use tokio::time::Instant;
 use types::time::microseconds;
 use types::{MachineId, Secret};
@@ -37,6 +38,15 @@ pub(super) struct FirstSteps {
 impl FirstSteps {
     pub(super) fn take(request: &mut ForkRequest) -> Self {
         Self { env: std::mem::take(&mut request.env), exec: request.exec.take() }
+    }
+
+    /// Like [`Self::take`], but leaves the variables to the code that starts the children.
+    pub(super) fn take_program(request: &mut ForkRequest) -> Self {
+        Self { env: BTreeMap::new(), exec: request.exec.take() }
+    }
+
+    pub(super) fn has_variables(&self) -> bool {
+        !self.env.is_empty()
     }
 }
 
@@ -75,11 +85,12 @@ pub(super) fn timeout(exec: Option<&ExecRequest>, count: u64) -> Duration {
 }
 
 impl Forks {
-    /// Sets the variables in all children of `answer`, which are on this node, and then runs the program. A child that cannot get
-    /// the variables is killed, and counts as failed.
+    /// Sets the variables in all children of `answer`, which are on this node, restarts the commands that need them or
+    /// `volumes`, and then runs the program. A child that cannot get the variables is killed, and counts as failed.
     pub(super) async fn run_first_steps(
         &self,
         steps: &FirstSteps,
+        volumes: Vec<Volume>,
         mut answer: ForkAnswer,
     ) -> Result<ForkAnswer, OperationError> {
         if !steps.env.is_empty() {
@@ -97,6 +108,31 @@ impl Forks {
                 answer.failures.push(error.of(child.id.to_string()));
                 first_error.get_or_insert(error);
             }
+
+            let ids: Vec<MachineId> = answer.children.iter().map(|child| child.id).collect();
+            let restarting = ids.clone();
+            let restarted =
+                self.local.host().work(move |service| Ok(service.machines().restart_with_variables(&restarting, &volumes)));
+            let outcomes = match restarted.await {
+                Ok(outcomes) => outcomes,
+                Err(error) => {
+                    self.kill_children(ids, "their commands cannot be restarted").await;
+                    return Err(error.into());
+                }
+            };
+            for (mut child, outcome) in std::mem::take(&mut answer.children).into_iter().zip(outcomes) {
+                match outcome.map_err(OperationError::from) {
+                    Ok(warnings) => {
+                        child.warnings.extend(warnings);
+                        answer.children.push(child);
+                    }
+                    Err(error) => {
+                        answer.failures.push(error.of(child.id.to_string()));
+                        first_error.get_or_insert(error);
+                    }
+                }
+            }
+
             if let Some(error) = first_error.filter(|_| answer.children.is_empty()) {
                 return Err(error);
             }

@@ -41,12 +41,15 @@ impl Forks {
         check_amounts(request.count, request.limit_bytes)?;
         let steps = FirstSteps::take(&mut request);
         let mut spec = spec_of(request)?;
+        spec.settings.awaits_variables = steps.has_variables();
         if !spec.settings.wanted_volumes().is_empty() {
             spec.settings.check_writers(spec.count)?;
             Box::pin(self.quotas.admit_writer(&spec)).await?;
             Box::pin(self.volumes.local_volumes()?.open(&mut spec.settings)).await?;
         }
-        self.run_first_steps(&steps, self.reserve_and_start(spec).await?).await
+
+        let volumes = spec.settings.opened_volumes();
+        self.run_first_steps(&steps, volumes, self.reserve_and_start(spec).await?).await
     }
 
     /// Starts children on behalf of another node, and runs the request's program in them. Kills the children if the requester
@@ -60,7 +63,7 @@ impl Forks {
         Box::pin(async move {
             check_amounts(request.count, request.limit_bytes)?;
             first_command::check(&mut request)?;
-            let (forks, began, steps) = (Arc::clone(self), Instant::now(), FirstSteps::take(&mut request));
+            let (forks, began, steps) = (Arc::clone(self), Instant::now(), FirstSteps::take_program(&mut request));
             let timeout =
                 timeout.map(|timeout| timeout.saturating_sub(first_command::timeout(steps.exec.as_deref(), request.count)));
             // In its own task, because the request's handler may be cancelled when the requester disconnects.
@@ -79,7 +82,7 @@ impl Forks {
             };
             tokio::select! {
                 biased;
-                answer = self.run_first_steps(&steps, answer) => answer,
+                answer = self.run_first_steps(&steps, Vec::new(), answer) => answer,
                 () = disconnected => {
                     self.kill_children(ids, "the requesting node has disconnected").await;
                     Err(OperationError::Invalid("the requesting node has disconnected".to_owned()))
@@ -120,7 +123,7 @@ impl Forks {
             Ok(self.try_lease(member, &spec).await?)
         };
         match starting.await {
-            Ok(Some(answer)) => self.run_first_steps(&steps, with_node(answer, member.node())).await.map(Some),
+            Ok(Some(answer)) => self.run_first_steps(&steps, Vec::new(), with_node(answer, member.node())).await.map(Some),
             Ok(None) => Ok(None),
             // No child was started: the image has just been dropped, or its digest matched another tenant's image. Any other
             // error may have occurred after the child ran, so the fork must not be retried.

@@ -10,11 +10,11 @@ use agent::build::START_FILE;
 use agent::protocol::{Failed, FromAgent, TEXT_MAX, ToAgent, WARNINGS_MAX};
 use api::wire::Lifecycle;
 use control::state::ImageKey;
-use types::{Digest, DiskSize, MachineId, Tenant};
+use types::volume::{Mode, Mount};
+use types::{Digest, DiskSize, MachineId, Name, Tenant};
 
-use super::Service;
 use super::machines::Machines;
-use super::old_agents;
+use super::{Service, in_parallel, old_agents};
 use crate::engine::{EngineError, ErrorKind};
 use crate::error::NodeError;
 use crate::guest::blocking::{AgentError, BlockingClient, unexpected};
@@ -29,6 +29,8 @@ use crate::volumes::{Volume, Volumes};
 pub(super) const MOUNT_TIMEOUT: Duration = Duration::from_secs(240);
 /// Time that a restarted command gets to pass its template's readiness check.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
+/// Name of the mount that stops all commands. Agents before revision 13 warn about other programs with it.
+const ROOT_MOUNT_NAME: &str = "farfork-variables";
 /// Maximum number of restarted commands that a guest may report.
 const COMMANDS_MAX: usize = 256;
 /// Time that a guest gets for writing its cached changes before it is paused or killed.
@@ -107,11 +109,70 @@ impl Machines {
         Ok(())
     }
 
+    /// Restarts the container image's command in new children of one template, which have just got their variables. Also restarts
+    /// the commands that were stopped for their mounts. Returns each child's warnings, or its error, for which it has been killed.
+    ///
+    /// Branches, snapshots and `--warm` servers are forked for the state in their memory, so variables restart none of them.
+    pub fn restart_with_variables(&self, ids: &[MachineId], volumes: &[Volume]) -> Vec<Result<Vec<String>, NodeError>> {
+        let has_command = ids.iter().find_map(|id| self.runs_image_command(*id).ok());
+        if has_command == Some(false) && volumes.is_empty() {
+            return ids.iter().map(|_| Ok(Vec::new())).collect();
+        }
+
+        let results = in_parallel(ids, |id| -> Result<Vec<String>, EngineError> {
+            if has_command.map_or_else(|| self.runs_image_command(*id), Ok)? {
+                self.stop_commands(*id)?;
+            }
+            let mut warnings = self.finish_mounts(*id, volumes)?;
+            warnings.retain(|warning| !warning.contains(ROOT_MOUNT_NAME));
+            Ok(warnings)
+        });
+        ids.iter().zip(results).map(|(id, result)| result.map_err(|error| self.end_failed(*id, error))).collect()
+    }
+
+    /// Whether a machine is a fork of a built template that has started its container image's command.
+    fn runs_image_command(&self, id: MachineId) -> Result<bool, EngineError> {
+        if !self.known(id).and_then(|machine| machine.readiness).is_some_and(|readiness| readiness.was_gated) {
+            return Ok(false);
+        }
+
+        let child = Child { machines: self, id };
+        let failed = |error: AgentError| guest_error("setting the variables", &error, &child.console());
+        let mut client = BlockingClient::handshake(child.connect()?, MOUNT_TIMEOUT).map_err(failed)?;
+        if !client.capabilities().map_err(failed)?.builds {
+            return Ok(false);
+        }
+
+        let record = start::decode(&client.read_file(START_FILE).map_err(failed)?);
+        Ok(record.is_some_and(|record| record.warm.program.is_some()))
+    }
+
+    /// Stops the template's commands until [`Self::finish_mounts`], by announcing a mount over the root, which concerns them all.
+    fn stop_commands(&self, id: MachineId) -> Result<(), EngineError> {
+        let child = Child { machines: self, id };
+        let failed = |error: AgentError| guest_error("restarting the image's command", &error, &child.console());
+        let mut client = BlockingClient::handshake(child.connect()?, MOUNT_TIMEOUT).map_err(failed)?;
+        if !client.capabilities().map_err(failed)?.commands {
+            let message = format!("the guest's agent is too old to pass variables to it: {REBUILD}");
+            return Err(failed(AgentError::Failed(Failed { message, errno: 0 })));
+        }
+
+        let root = Mount {
+            name: Name::parse(ROOT_MOUNT_NAME).expect("the name is valid"),
+            path: "/".to_owned(),
+            mode: Mode::ReadOnly,
+            digest: Digest::of(b""),
+            size: DiskSize::from_bytes(DiskSize::STEP).expect("the size is valid"),
+            has_overlay: false,
+        };
+        client.request_done(&ToAgent::PrepareMounts(vec![root])).map_err(failed)
+    }
+
     /// Restarts the commands that were stopped for a new machine's mounts, and waits until they are ready. Returns warnings
     /// about programs whose writes do not reach a volume.
     pub(super) fn finish_mounts(&self, id: MachineId, volumes: &[Volume]) -> Result<Vec<String>, EngineError> {
         let child = Child { machines: self, id };
-        let failed = |error: AgentError| guest_error("starting programs on the volumes", &error, &child.console());
+        let failed = |error: AgentError| guest_error("restarting the template's commands", &error, &child.console());
         let mut client = BlockingClient::handshake(child.connect()?, MOUNT_TIMEOUT).map_err(failed)?;
         if !client.capabilities().map_err(failed)?.commands {
             return old_agents::finish_mounts(&mut client, volumes).map_err(failed);
@@ -134,8 +195,8 @@ impl Machines {
             && let Some(check) = record.warm.readiness_check()
         {
             wait_until_ready(&child, &check, &pids, READY_TIMEOUT).map_err(|error| EngineError {
-                message: format!("the template's command did not start on its volume: {}", error.message),
-                remedy: "mount the volume at another path, and check its files and their owner".to_owned(),
+                message: format!("the template's command did not start again: {}", error.message),
+                remedy: "check its variables, and the path, the files and the owner of its volumes".to_owned(),
                 ..error
             })?;
         }
