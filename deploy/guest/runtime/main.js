@@ -6,7 +6,6 @@
 // a hook for each fork with `farfork.onFork((seed) => ...)`, where `seed` is a Buffer of 32 fresh random bytes.
 'use strict';
 
-const crypto = require('node:crypto');
 const fs = require('node:fs');
 const { createRequire } = require('node:module');
 const net = require('node:net');
@@ -15,12 +14,11 @@ const { Readable } = require('node:stream');
 const util = require('node:util');
 const vm = require('node:vm');
 
+const { kernelSeed, reseedCrypto, reseedMathRandom } = require('./reseed.js');
+
 const MESSAGE_MAX = 1 << 20;
 // The agent writes the new machine ID here and sends SIGURG if a branch is taken during a request.
 const FORK_FILE = '/dev/.farfork-forked';
-// Node.js caches random bytes for this many calls of randomUUID and randomInt.
-const CACHED_UUIDS = 128;
-const CACHED_INTEGERS = 1024;
 
 /** @typedef {{ok: boolean, value?: string | null, error?: string, traceback?: string, stdout?: string, stderr?: string}} Response */
 /** @typedef {{seed: string, machine: string}} Forked */
@@ -32,40 +30,6 @@ const hooks = [reseedCrypto, reseedMathRandom];
 let lastFork;
 /** @type {((error: Error) => void) | undefined} */
 let interrupt;
-
-// V8's generator cannot be reseeded, so Math.random is replaced by sfc32 before any module can keep a reference to it.
-const state = crypto.randomFillSync(new Uint32Array(4));
-
-function nextWord() {
-  const word = (state[0] + state[1] + state[3]++) >>> 0;
-  state[0] = state[1] ^ (state[1] >>> 9);
-  state[1] = state[2] + (state[2] << 3);
-  state[2] = ((state[2] << 21) | (state[2] >>> 11)) + word;
-  return word;
-}
-
-Math.random = function random() {
-  return ((nextWord() >>> 5) * 2 ** 26 + (nextWord() >>> 6)) / 2 ** 53;
-};
-
-/** @param {Buffer} seed */
-function reseedMathRandom(seed) {
-  state.forEach((_, at) => (state[at] = seed.readUInt32LE(4 * at)));
-}
-
-function reseedCrypto() {
-  process.dlopen({ exports: {} }, path.join(__dirname, 'reseed.node'));
-  for (let i = 0; i < CACHED_UUIDS; i++) crypto.randomUUID();
-  for (let i = 0; i < CACHED_INTEGERS; i++) crypto.randomInt(2);
-}
-
-/** @returns {string} */
-function kernelSeed() {
-  const [seed, fd] = [Buffer.alloc(32), fs.openSync('/dev/urandom', 'r')];
-  fs.readSync(fd, seed);
-  fs.closeSync(fd);
-  return seed.toString('hex');
-}
 
 /** Runs the hooks, once per machine. @param {Forked} request @returns {Response} */
 function forked({ seed, machine }) {

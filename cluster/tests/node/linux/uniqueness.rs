@@ -95,3 +95,19 @@ fn later_waves_of_a_large_fork_start_after_earlier_ones_are_ready() {
         assert!(super::sh(&node, child["id"].as_str().unwrap(), "hostname").starts_with("m-"));
     }
 }
+
+#[test]
+fn real_children_of_a_warm_server_have_their_own_random_numbers() {
+    let node = super::node_with(PYTHON);
+    let server = "import random, socket, ssl\nssl.RAND_bytes(1)\nlistener = socket.create_server((\"127.0.0.1\", 80))\n\
+                  while True:\n  with listener.accept()[0] as peer: peer.sendall(b\"%f %a\" % (random.random(), ssl.RAND_bytes(8).hex()))";
+    let warm = format!("exec python3 -c '{server}'");
+    let draw = "nc 127.0.0.1 80 </dev/null | grep .";
+    node.json(&["template", "build", "server", "--from", PYTHON.name, "--warm", &warm, "--ready", draw]);
+
+    let mut machines = crate::support::ids(&node.json(&["fork", "server", "-n", "2"])["children"]);
+    machines.extend(crate::support::ids(&node.json(&["branch", &machines[0]])["children"]));
+    let drawn: Vec<String> = machines.iter().map(|machine| super::sh(&node, machine, draw)).collect();
+    let numbers: std::collections::BTreeSet<&str> = drawn.iter().flat_map(|line| line.split(' ')).collect();
+    assert_eq!(numbers.len(), 3 * 2, "{drawn:?}");
+}

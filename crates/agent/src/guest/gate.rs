@@ -10,7 +10,7 @@ use rustix::process::Signal;
 
 use super::freezer::{Freezer, processes, signal_all};
 use super::main_process::MainProcess;
-use super::{Guest, identity, memory, secrets};
+use super::{Guest, identity, memory, random, secrets};
 use crate::protocol::{GateRules, Phase};
 
 /// Time allowed for processes to exit after SIGTERM.
@@ -35,6 +35,7 @@ pub(super) fn close(guest: &Guest, rules: GateRules) -> io::Result<Vec<String>> 
         let mut phase = guest.phase.lock();
         rustix::fs::sync();
         stop_processes(guest)?;
+        guest.commands.set_reseeding_groups(random::prepare(guest));
         guest.changes.before_freeze();
         *phase = Phase::Gated;
         guest.page_cache.mark_inherited();

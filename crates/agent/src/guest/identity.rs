@@ -54,6 +54,10 @@ pub(super) fn apply(guest: &Guest, identity: &Identity) -> Vec<Step> {
         return steps;
     }
     step("rng", &mut || sys::reseed(&guest.urandom, &identity.seed).map(|()| None));
+    let groups = guest.commands.reseeding_groups();
+    if !groups.is_empty() {
+        step("servers", &mut || reseed_servers(&groups));
+    }
     guest.oom.clear();
     step("clock", &mut || set_clock(identity.unix_ns));
     step("hostname", &mut || etc::set_hostname(&identity.hostname).map(|()| None));
@@ -84,6 +88,17 @@ pub(super) fn warm_page_cache() {
         fs::read(path).unwrap_or_default();
     }
     hooks();
+}
+
+/// Runs the [hooks](super::random) of Python and Node.js. A process without one ignores the signal.
+fn reseed_servers(groups: &[Pid]) -> StepResult {
+    for group in groups {
+        match rustix::process::kill_process_group(*group, Signal::URG) {
+            Ok(()) | Err(rustix::io::Errno::SRCH) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(None)
 }
 
 fn set_clock(unix_ns: u64) -> StepResult {
