@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
 from ._client import BaseClient
@@ -16,6 +15,7 @@ from ._http import Node, segment
 from ._jobs import ResultReader, TaskResult, in_task_order
 from ._machines import BaseMachine, Terms, kill_all
 from ._methods import blocking, complete
+from ._threads import map_in_threads
 
 T = TypeVar("T")
 
@@ -82,9 +82,12 @@ class Machines(tuple[Machine, ...]):
         self.kill()
 
     def map(self, work: Callable[[Machine], T], *, at_once: int = 32) -> list[T]:
-        """Calls `work` for each machine, in up to `at_once` threads, and returns the results in order."""
-        with ThreadPoolExecutor(at_once) as threads:
-            return list(threads.map(work, self))
+        """Calls `work` for each machine, in up to `at_once` threads, and returns the results in order.
+
+        Ctrl-C or the first exception interrupts the other calls, which kills the programs of their `run`. That exception is
+        raised when they have ended, and `KeyboardInterrupt` within a second.
+        """
+        return map_in_threads(work, self, at_once)
 
     def keep(self, *kept: Machine) -> Machines:
         """Kills all machines except `kept`, and returns those."""

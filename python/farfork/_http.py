@@ -17,6 +17,7 @@ from urllib.parse import quote, urlencode, urlsplit
 from ._address import default_address
 from ._compat import Self
 from ._errors import Error
+from ._threads import interruptible
 
 T = TypeVar("T")
 CONNECT_TIMEOUT_S = 30
@@ -171,7 +172,8 @@ class Node(Endpoint):
         """Yields the lines of a response, as `follow` does."""
         method = "GET" if body is None else "POST"
         rest = b""
-        with contextlib.closing(self._exchange(method, path, body, file, timeout, idle_timeout)) as pieces:
+        exchange = self._exchange(method, path, body, file, timeout, idle_timeout, is_interruptible=True)
+        with contextlib.closing(exchange) as pieces:
             for piece in pieces:
                 *lines, rest = (rest + piece).split(b"\n")
                 yield from lines
@@ -184,13 +186,20 @@ class Node(Endpoint):
         file: IO[bytes] | None = None,
         timeout: float | None = None,
         idle_timeout: float | None = None,
+        *,
+        is_interruptible: bool = False,
     ) -> Generator[bytes, None, None]:
         """Sends a request, and yields the pieces of the response's body. Closing the generator closes the connection.
 
-        `timeout` limits the whole response, or else `idle_timeout` each wait for a part of it.
+        `timeout` limits the whole response, or else `idle_timeout` each wait for a part of it. Only streams are interruptible:
+        a fork or a kill that is abandoned would leave machines behind.
         """
         request = self._request(method, path, body, file)
-        with self._connect() as stream, http.client.HTTPResponse(stream) as response:
+        with (
+            self._connect() as stream,
+            interruptible(lambda: _disconnect(stream)) if is_interruptible else contextlib.nullcontext(),
+            http.client.HTTPResponse(stream) as response,
+        ):
             deadline = None if timeout is None else time.monotonic() + timeout
             try:
                 stream.settimeout(idle_timeout if deadline is None else _time_left(deadline))
@@ -262,6 +271,11 @@ def _send(request: Request, stream: socket.socket, response: http.client.HTTPRes
     with contextlib.suppress(ConnectionError, ssl.SSLEOFError):
         for piece in request.held_back:
             stream.sendall(piece)
+
+
+def _disconnect(stream: socket.socket) -> None:
+    # The method of a TLS socket would also discard the session that another thread is reading from.
+    socket.socket.shutdown(stream, socket.SHUT_RDWR)
 
 
 def _pieces_of(file: IO[bytes]) -> Iterator[bytes]:

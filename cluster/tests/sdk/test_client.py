@@ -134,6 +134,24 @@ def test_the_program_ends_with_its_caller(stop: signal.Signals) -> None:
         eventually(lambda: machine.run("kill -0 $(cat /tmp/pid)", check=False).status)
 
 
+def test_map_is_interrupted_by_ctrl_c_and_by_a_failure() -> None:
+    with client.fork("py") as (machine,):
+        sleep = "echo $$ >/tmp/pid; exec sleep 900"
+        script = f"""
+import farfork, signal
+signal.signal(signal.SIGINT, signal.default_int_handler)
+farfork.Machines([farfork.Client().machine('{machine.id}')]).map(lambda machine: machine.run({sleep!r}))"""
+        with subprocess.Popen([sys.executable, "-c", script], stderr=subprocess.DEVNULL) as caller:
+            eventually(lambda: not machine.run("test -s /tmp/pid", check=False).status)
+            caller.send_signal(signal.SIGINT)
+            assert caller.wait(120)
+        eventually(lambda: machine.run("kill -0 $(cat /tmp/pid)", check=False).status)
+
+        commands = iter([sleep, "exit 3"])
+        with pytest.raises(farfork.CommandError, match="status 3"):
+            farfork.Machines([machine, machine]).map(lambda one: one.run(next(commands)))
+
+
 def test_eval_times_out_even_if_the_code_ignores_the_interrupt() -> None:
     with client.fork("py") as (machine,):
         with pytest.raises(farfork.Error, match="did not finish"):
