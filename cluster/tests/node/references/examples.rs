@@ -102,10 +102,7 @@ pub(super) const SECTIONS: [(&str, &[Example]); 14] = [
                    \"rootfs\":\"/srv/python.ext4\",\"main\":\"python3 /usr/lib/farfork/main.py json\"}'",
                 ],
             ),
-            shown(
-                "templates_derive",
-                &["ask /v1/templates/py/derive -d '{\"name\":\"pandas\",\"network\":true,\"warm\":\"pip install pandas\"}'"],
-            ),
+            shown("templates_derive", &["ask /v1/templates/py/derive -d '{\"name\":\"app\",\"warm\":\"mkdir /srv\"}'"]),
             shown("templates_build_in_cluster", &["ask /v1/builds -d '{\"from\":{\"image\":\"docker://python:3.13-slim\"}}'"]),
             runs("templates_prune", &["ask /v1/builds/prune -X POST"]),
             runs(
