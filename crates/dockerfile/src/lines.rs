@@ -61,10 +61,13 @@ pub(crate) fn split(text: &str, escape: char) -> Result<Vec<Line>, Error> {
             if heredoc.word.contains(' ') && last.get(heredoc.name.as_str()).is_none_or(|end| *end < number) {
                 continue;
             }
+
+            // Editors do not show a space after the name. As in Docker, such a line is content if an exact end follows.
+            let has_exact_end = last.get(heredoc.name.as_str()).is_some_and(|end| *end > number);
             loop {
                 let unterminated = || Error { line: number, message: format!("here-document {} does not end", heredoc.word) };
                 let (line, _) = rest.next().ok_or_else(unterminated)?;
-                if heredoc.is_end(line) {
+                if heredoc.is_end(if has_exact_end { line } else { line.trim_end_matches([' ', '\t']) }) {
                     break;
                 }
                 heredoc.raw.extend([line, "\n"]);
@@ -100,4 +103,17 @@ fn heredocs_of(instruction: &str) -> Vec<Heredoc> {
         }
     }
     found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn space_after_the_end_of_a_here_document_is_ignored() {
+        for (text, body) in [("RUN <<EOF\na\nEOF \nRUN b\n", "a\n"), ("RUN <<EOF\nEOF \nEOF\nRUN b\n", "EOF \n")] {
+            let lines = split(text, '\\').unwrap();
+            assert_eq!((lines.len(), lines[0].heredocs[0].raw.as_str()), (2, body));
+        }
+    }
 }

@@ -39,10 +39,17 @@ pub(super) fn load(from: InputsFrom) -> Result<(Inputs, Origin), CliError> {
         InputsFrom::List(list) => list,
         InputsFrom::Range(range) => range.map(|number| number.to_string()).collect(),
         InputsFrom::Lines(path) => plain(&text::name(&path), &text::read(&path, REQUEST_MAX)?)?,
-        InputsFrom::Json(path) => json(&text::name(&path), &text::read(&path, REQUEST_MAX)?)?,
+        InputsFrom::Json(path) => {
+            let mut list = json(&text::name(&path), &text::read(&path, REQUEST_MAX)?)?;
+            origin.lines = list.iter().zip(1..).filter(|(line, _)| !line.trim().is_empty()).map(|(_, number)| number).collect();
+            list.retain(|line| !line.trim().is_empty());
+            list
+        }
         InputsFrom::Csv(path) => {
             let sheet = sheet::objects(&text::name(&path), &text::read(&path, REQUEST_MAX)?)?;
-            print_note(sheet.note);
+            for note in sheet.notes {
+                print_note(Some(note));
+            }
             origin.lines = sheet.lines;
             sheet.inputs
         }
@@ -103,16 +110,16 @@ fn plain(from: &str, text: &str) -> Result<Vec<String>, JobError> {
     Ok(list)
 }
 
-/// Reads lines that must each be valid JSON.
+/// Reads lines that must each be valid JSON, or blank.
 fn json(from: &str, text: &str) -> Result<Vec<String>, JobError> {
     let wrong = |line, why| JobError::Line { from: from.to_owned(), line, why };
-    // Drop trailing blank lines, including those with spaces.
-    let filled = text.trim_end().len();
-    let text = &text[..text[filled..].find('\n').map_or(text.len(), |end| filled + end + 1)];
-    for (at, line) in text.lines().enumerate() {
+    if text.trim().is_empty() {
+        return Err(JobError::NoInputs { from: from.to_owned() });
+    }
+
+    for (at, line) in text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty()) {
         let Err(error) = serde_json::from_str::<IgnoredAny>(line) else { continue };
         return Err(match filter_of(text) {
-            _ if line.trim().is_empty() => wrong(at + 1, "an empty line is not valid JSON".to_owned()),
             Some(filter) => wrong(1, not_lines(from, filter)),
             None => wrong(at + 1, format!("invalid JSON: {}", without_line(&error))),
         });
@@ -186,6 +193,7 @@ mod tests {
         assert_eq!(lines_of(b"{index}\n").unwrap(), list(&["{index}"]));
         assert_eq!(read(InputsFrom::Range(-1..2)).unwrap(), list(&["-1", "0", "1"]));
         assert_eq!(jsonl_of(b"{\"a\": 1}\n[2]\n").unwrap(), list(&["{\"a\": 1}", "[2]"]));
+        assert_eq!(jsonl_of(b"\n1\n  \n2\n").unwrap(), list(&["1", "2"]));
     }
 
     #[test]
@@ -232,7 +240,7 @@ mod tests {
             (lines_of(b"a\nb\n\xFFc\n").unwrap_err(), 3, "UTF-8"),
             (lines_of(long.as_bytes()).unwrap_err(), 2, "32769 bytes"),
             (jsonl_of(b"1\n{\"a\": }\n").unwrap_err(), 2, "expected value, column 7"),
-            (jsonl_of(b"1\n\n2\n").unwrap_err(), 2, "JSON"),
+            (jsonl_of(b"1\n\nx\n").unwrap_err(), 3, "JSON"),
         ] {
             assert!(error.to_string().contains(&format!(", line {line}: ")), "{error}");
             assert!(error.to_string().contains(why), "{error}");

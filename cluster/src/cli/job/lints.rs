@@ -1,11 +1,13 @@
-//! Detects inputs that are valid but probably mistakes. Each function returns a note for standard error.
+//! Detects inputs that are valid but probably mistakes. Most functions return a note for standard error.
 
 use csv::StringRecord;
 
 use crate::cli::size;
 
-/// English labels of a spreadsheet's totals row. A totals row in another language is detected by its empty cells.
+/// English labels of a spreadsheet's totals row. A totals row in another language is detected by its sums and empty cells.
 const TOTALS: [&str; 5] = ["total", "totals", "grand total", "subtotal", "sum"];
+/// Ways to write that a number is missing.
+const MISSING: [&str; 7] = ["", "-", "?", "n/a", "na", "none", "null"];
 
 /// Detects trailing whitespace, which is invisible in a list of inputs.
 pub(super) fn of_lines(from: &str, lines: &[String]) -> Option<String> {
@@ -23,38 +25,43 @@ pub(super) fn of_json_lines(from: &str, lines: &[String]) -> Option<String> {
     })
 }
 
-/// Warns if a CSV file's first data row seems to hold units, or its last row totals. `line_of` returns the line on which a row
-/// begins.
-pub(super) fn of_rows(
-    from: &str,
-    names: &[&str],
-    rows: &[StringRecord],
-    line_of: impl Fn(&StringRecord) -> usize,
-) -> Option<String> {
+/// Returns a CSV file's first data row if it holds units, or its last row if it holds totals, with the evidence.
+pub(super) fn row_that_is_no_task<'a>(names: &[&str], rows: &'a [StringRecord]) -> Option<(&'a StringRecord, String)> {
     // Fewer than three rows are too few to tell whether one row differs from the rest.
     let ([first, after_first @ ..], [before_last @ .., last], 3..) = (rows, rows, rows.len()) else { return None };
     let columns = || names.iter().enumerate().filter(|(_, name)| !name.is_empty());
 
-    let is_number = |value: &str| value.replace(',', ".").parse::<f64>().is_ok();
-    let unit = columns().find(|(at, _)| {
-        !first[*at].is_empty() && !is_number(&first[*at]) && after_first.iter().all(|row| is_number(&row[*at]))
-    });
+    let is_unit = |value: &str| number(value).is_none() && !MISSING.contains(&value.to_lowercase().as_str());
+    let unit = columns().find(|(at, _)| is_unit(&first[*at]) && after_first.iter().all(|row| number(&row[*at]).is_some()));
     if let Some((at, name)) = unit {
         let found = size::shortened(&first[at]);
-        let why = format!("{name} is {found:?} here, and a number in all other rows");
-        return Some(format!(
-            "{from}, line {}: {why}; it still runs as a task: remove the row if it contains units",
-            line_of(first)
-        ));
+        return Some((first, format!("the row seems to hold units: {name} is {found:?} here, and a number in all other rows")));
     }
-    let is_total = last.iter().any(|value| TOTALS.contains(&value.trim_end_matches(':').to_lowercase().as_str()));
-    let gap = columns().find(|(at, _)| last[*at].is_empty() && before_last.iter().all(|row| !row[*at].is_empty()));
-    let why = match gap {
-        Some((_, name)) => format!("{name} is empty only in this row"),
-        None if is_total => "the row is labelled as a total".to_owned(),
-        None => return None,
+
+    let is_label = |value: &str| TOTALS.contains(&value.trim_end_matches(':').to_lowercase().as_str());
+    if columns().any(|(at, _)| is_label(&last[at]) && !before_last.iter().any(|row| is_label(&row[at]))) {
+        return Some((last, "the row is labelled as a total".to_owned()));
+    }
+
+    let is_sum = |at: usize| {
+        let sum: Option<f64> = before_last.iter().map(|row| number(&row[at])).sum();
+        sum.zip(number(&last[at])).is_some_and(|(sum, total)| total != 0.0 && (sum / total - 1.0).abs() < 1e-6)
     };
-    Some(format!("{from}, line {}: {why}; it still runs as a task: remove the row if it contains totals", line_of(last)))
+    let (_, name) = columns().find(|(at, _)| is_sum(*at))?;
+    let gap = gap_in_last_row(names, rows)?;
+    Some((last, format!("the row seems to hold totals: {name} is the sum of the other rows, and {gap} is empty only here")))
+}
+
+/// Returns the name of a column that is empty only in the last of at least three rows, as in a summary.
+pub(super) fn gap_in_last_row<'a>(names: &[&'a str], rows: &[StringRecord]) -> Option<&'a str> {
+    let ([before_last @ .., last], 3..) = (rows, rows.len()) else { return None };
+    let at = (0..names.len()).find(|at| last[*at].is_empty() && before_last.iter().all(|row| !row[*at].is_empty()))?;
+    Some(names[at])
+}
+
+/// Parses a number with a decimal point or comma.
+pub(super) fn number(value: &str) -> Option<f64> {
+    value.trim().replace(',', ".").parse().ok()
 }
 
 #[cfg(test)]
@@ -77,20 +84,19 @@ mod tests {
     }
 
     #[test]
-    fn rows_of_units_and_totals_are_mentioned() {
-        let said = |rows: &[[&str; 2]]| {
+    fn rows_of_units_and_totals_are_found() {
+        let found = |rows: &[[&str; 2]]| {
             let rows: Vec<_> = rows.iter().map(|row| StringRecord::from(&row[..])).collect();
-            of_rows("x.csv", &["city", "ms"], &rows, |row| 2 + rows.iter().position(|other| std::ptr::eq(other, row)).unwrap())
+            row_that_is_no_task(&["city", "ms"], &rows).map(|(_, why)| why)
         };
-        assert_eq!(said(&[["a", "1"], ["b", "2,5"], ["c", "3"]]), None);
-        assert_eq!(said(&[["a", "x"], ["b", "2"], ["c", "y"]]), None);
-        assert_eq!(said(&[["", "1"], ["b", "2"], ["", "3"]]), None, "other rows leave it empty, too");
-        assert_eq!(said(&[["a", "1"], ["Total", "1"]]), None, "two rows are too few");
-        let unit = said(&[["", "(ms)"], ["b", "2"], ["c", "3"]]).unwrap();
-        assert!(unit.starts_with("x.csv, line 2: ms is \"(ms)\" here, and a number in all other rows"), "{unit}");
-        assert!(
-            said(&[["a", "1"], ["b", "2"], ["", "3"]]).unwrap().starts_with("x.csv, line 4: city is empty only in this row")
-        );
-        assert!(said(&[["a", "1"], ["b", "2"], ["Total:", "3"]]).unwrap().contains("labelled as a total"));
+        assert_eq!(found(&[["a", "1"], ["b", "2,5"], ["c", "3,5"]]), None, "a sum alone may be chance");
+        assert_eq!(found(&[["a", "x"], ["b", "2"], ["c", "y"]]), None);
+        assert_eq!(found(&[["a", "N/A"], ["b", "2"], ["", "3"]]), None);
+        assert_eq!(found(&[["", "1"], ["b", "2"], ["", "3"]]), None, "other rows leave it empty, too");
+        assert_eq!(found(&[["a", "1"], ["Total", "1"]]), None, "two rows are too few");
+
+        assert!(found(&[["", "(ms)"], ["b", "2"], ["c", "3"]]).unwrap().contains("ms is \"(ms)\" here"));
+        assert!(found(&[["a", "1"], ["b", "2"], ["", "3"]]).unwrap().contains("ms is the sum"));
+        assert!(found(&[["a", "1"], ["b", "2"], ["Total:", "3"]]).unwrap().contains("labelled as a total"));
     }
 }

@@ -12,6 +12,8 @@ use super::lints;
 const SEPARATORS: [char; 4] = [',', ';', '\t', '|'];
 /// Number of rows inspected to detect the separator.
 const SAMPLE_ROWS: usize = 1_000;
+/// Maximum number of lines above the header.
+const TITLE_LINES_MAX: usize = 10;
 
 /// The rows of a table.
 pub(super) struct Sheet {
@@ -19,8 +21,8 @@ pub(super) struct Sheet {
     pub(super) inputs: Vec<String>,
     /// The line on which each row begins, from 1.
     pub(super) lines: Vec<usize>,
-    /// A warning about a row that is probably not meant as a task, such as a row of totals.
-    pub(super) note: Option<String>,
+    /// Remarks on lines that were skipped, and on a row that may not be meant as a task.
+    pub(super) notes: Vec<String>,
 }
 
 /// Parses CSV text. `from` is the file's name for messages.
@@ -29,7 +31,13 @@ pub(super) struct Sheet {
 /// [`JobError::Line`] if the text is invalid or ambiguous; [`JobError::NoInputs`] if it has no data rows.
 pub(super) fn objects(from: &str, text: &str) -> Result<Sheet, JobError> {
     let wrong = |line: usize, why: String| JobError::Line { from: from.to_owned(), line, why };
-    let Table { separator, body, skipped } = table(text).map_err(|why| wrong(1, why))?;
+    let mut notes = Vec::new();
+    let untitled = without_title(text).map(|(title_lines, rest)| {
+        notes.push(format!("{from}: the header is in line {}; the title above it is skipped", title_lines + 1));
+        "\n".repeat(title_lines) + rest
+    });
+
+    let Table { separator, body, skipped } = table(untitled.as_deref().unwrap_or(text)).map_err(|why| wrong(1, why))?;
     let body = &tidy(body, separator).map_err(|(line, why)| wrong(line + skipped, why.to_owned()))?;
     let mut rows = rows(body, separator);
     let head = rows.next().ok_or_else(|| JobError::NoInputs { from: from.to_owned() })?;
@@ -47,7 +55,8 @@ pub(super) fn objects(from: &str, text: &str) -> Result<Sheet, JobError> {
     for row in rows {
         if row.len() != names.len() {
             let why = format!("{} columns, and line {head_line}, which names them, has {}", row.len(), names.len());
-            let cause = format!("a value containing {} needs quotes, and no title may precede the header", shown(separator));
+            let cause =
+                format!("a value containing {} needs quotes, and a title needs an empty line below it", shown(separator));
             return Err(wrong(line_of(&row), format!("{why}; {cause}")));
         }
         let mut object = Vec::new();
@@ -66,7 +75,14 @@ pub(super) fn objects(from: &str, text: &str) -> Result<Sheet, JobError> {
         all.push(json(&object));
         taken.push(row);
     }
-    let note = lints::of_rows(from, &names, &taken, line_of);
+
+    if let Some((row, why)) = lints::row_that_is_no_task(&names, &taken) {
+        return Err(wrong(line_of(row), format!("{why}; remove it, or move it between two other rows if it is a task")));
+    }
+    if let Some((name, last)) = lints::gap_in_last_row(&names, &taken).zip(taken.last()) {
+        notes.push(format!("{from}, line {}: {name} is empty only in this row; it runs as a task", line_of(last)));
+    }
+
     if all.is_empty() {
         return Err(JobError::NoInputs { from: from.to_owned() });
     }
@@ -77,7 +93,39 @@ pub(super) fn objects(from: &str, text: &str) -> Result<Sheet, JobError> {
         lines.push(line);
         counted = begins;
     }
-    Ok(Sheet { inputs: all, lines, note })
+    Ok(Sheet { inputs: all, lines, notes })
+}
+
+/// Returns the number of lines of a title above the header, and the text after them. A single column whose values contain a separator
+/// looks much the same, so a title must be followed by an empty row, or by a header above a column of numbers.
+fn without_title(text: &str) -> Option<(usize, &str)> {
+    if text.starts_with("sep=") {
+        return None;
+    }
+
+    let ends = text.match_indices('\n').map(|(at, _)| at + 1).take(TITLE_LINES_MAX);
+    ends.zip(1..).find_map(|(end, title_lines)| {
+        let (title, rest) = text.split_at(end);
+        let separator = table(rest).ok()?.separator;
+        let is_blank = |line: &str| line.chars().all(|character| character == separator || character.is_whitespace());
+        if rest.lines().next().is_none_or(is_blank) {
+            return None;
+        }
+
+        let sample: Vec<StringRecord> = rows(rest, separator).take(SAMPLE_ROWS).collect();
+        let (head, body) = sample.split_first()?;
+        let names: Vec<&str> = head.iter().filter(|name| !name.trim().is_empty()).collect();
+        let is_header = names.len() > 1 && names.iter().all(|name| lints::number(name).is_none());
+        if !is_header || body.is_empty() || body.iter().any(|row| row.len() != head.len()) {
+            return None;
+        }
+
+        let widest = rows(title, separator).map(|row| row.iter().filter(|value| !value.trim().is_empty()).count()).max()?;
+        let is_set_off = title.lines().next_back().is_some_and(is_blank);
+        let has_numbers = (0..head.len()).any(|at| body.iter().all(|row| lints::number(&row[at]).is_some()));
+        let is_title = if is_set_off { widest < names.len() } else { widest == 1 && has_numbers };
+        is_title.then_some((title_lines, rest))
+    })
 }
 
 struct Table<'a> {
@@ -212,6 +260,8 @@ mod tests {
             "city,price\r\nZürich,\"12,5\"\r\nMalmö,007\r\n",
             "city\tprice\nZürich\t12,5\nMalmö\t007",
             "sep=;\ncity;price\nZürich;12,5\nMalmö;007\n",
+            "Prices of May\ncity;price\nZürich;12,5\nMalmö;007\n",
+            "Prices, May;\nDraft;\n;\ncity;price\nZürich;12,5\nMalmö;007\n",
             " city ;price;\nZürich;12,5;\n;;\nMalmö;007;\n;;\n;;\n",
         ] {
             assert_eq!(read(text).unwrap(), expected, "{text}");
@@ -225,8 +275,10 @@ mod tests {
     fn ambiguous_csv_is_rejected_with_the_cause() {
         for (text, line, why) in [
             ("a,b;c,d\n1,2;3,4\n", 1, ", or ; may separate the columns"),
-            ("Prices of May\na;b\n1;2\n", 1, "the header has one column, but ; separates several"),
-            ("Report;;\na;b;c\n1;2;3\n", 2, "column 2 has a value here"),
+            ("name\nLee;Ann\nKim;Bo\n", 1, "the header has one column, but ; separates several"),
+            ("Prices of May\nBern;3\nOslo;12\n", 1, "the header has one column, but ; separates several"),
+            ("a,b\n,ms\nx,1\ny,2\n", 2, "seems to hold units"),
+            ("a,b\nx,1\ny,2\nTotal,3\n", 4, "labelled as a total"),
             ("a,b\n1,2,3\n", 2, "needs quotes"),
             ("a,a\n1,2\n", 1, "two columns are called \"a\""),
             ("a,\n1,2\n", 2, "column 2 has a value here"),

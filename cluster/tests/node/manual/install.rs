@@ -109,6 +109,6 @@ fn contexts_without_a_current_one_are_mentioned() {
         session.put(Path::new(PROGRAM));
         session.output(r#"printf '[contexts.lab]\nsocket = "lab.sock"\n' >config.toml"#);
         let (code, printed) = session.run("FARFORK_CONFIG=config.toml ./farfork ls").unwrap();
-        assert!(code != "0" && printed.contains("no context is chosen"), "{printed}");
+        assert!(code != "0" && printed.contains("no context is chosen") && printed.contains("one of: lab"), "{printed}");
     }
 }
