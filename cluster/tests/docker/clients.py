@@ -55,7 +55,7 @@ def reach_servers_at_the_address_of_their_hostname():
 def use_the_sdk():
     assert client.containers.run("box", "echo hello", remove=True) == b"hello\n"
     assert status_of(client.images.get, "missing") == 404
-    assert client.api.create_container("box", host_config={"PidsLimit": 9})["Warnings"]
+    assert client.api.create_container("box", host_config={"CpuShares": 9})["Warnings"]
     assert len(client.containers.prune()["ContainersDeleted"]) == 1
 
     web = client.containers.create("box", "httpd -f -h /tmp", name="web", ports={80: None}, cap_add=["SYS_ADMIN"])

@@ -57,6 +57,25 @@ pub enum BuildRequest {
     /// Lists the same files in `Data` messages. Each is a word with its metadata, a space, its path without the leading slash,
     /// and a NUL byte. The word changes with the file, but not with the entries of a directory. Needs revision 12.
     ListDisk,
+    /// Like `Mount` without a source, with options. Needs revision 13.
+    MountTmpfs(Tmpfs),
+}
+
+/// An empty file system in memory.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tmpfs {
+    /// The mount point.
+    pub target: String,
+    /// Whether writes fail.
+    pub is_read_only: bool,
+    /// Whether its files can be executed.
+    pub allows_exec: bool,
+    /// Whether set-user-ID bits have an effect.
+    pub allows_suid: bool,
+    /// Whether its device files can be opened.
+    pub allows_devices: bool,
+    /// Options of tmpfs(5), such as `size=1m`.
+    pub options: Vec<String>,
 }
 
 /// Where and how an archive is unpacked. Missing directories are created.

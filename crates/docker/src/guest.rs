@@ -52,6 +52,11 @@ pub(crate) async fn is_current(guest: &mut Guest) -> Result<bool> {
     Ok(in_time(guest.capabilities()).await?.containers)
 }
 
+/// Returns whether the agent applies the options that confine a container.
+pub(crate) async fn can_confine(guest: &mut Guest) -> Result<bool> {
+    Ok(in_time(guest.capabilities()).await?.confinement)
+}
+
 /// Returns the error for a feature that an earlier agent lacks.
 pub(crate) fn too_old(feature: &str) -> Error {
     Error::unsupported(format!("{feature} in a container from an earlier release; update the nodes, and create it again"))

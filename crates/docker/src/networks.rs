@@ -137,6 +137,13 @@ pub(crate) async fn create(engine: &Engine, mut call: Call) -> Result<Response> 
     if let Some(driver) = request.driver.filter(|driver| !["", "bridge"].contains(&driver.as_str())) {
         return Err(Error::unsupported(format!("the network driver {driver:.80}")));
     }
+    for (name, value) in request.options.iter().flatten() {
+        let is_off = ["false", "f", "0"].contains(&value.to_ascii_lowercase().as_str());
+        if is_off && (name.ends_with(".enable_icc") || name.ends_with(".enable_ip_masquerade")) {
+            return Err(Error::unsupported(format!("turning off {name:.80}; use separate networks, or --internal")));
+        }
+    }
+
     let addresses = request.ipam.unwrap_or_default();
     let others = json!([request.options, addresses.config, addresses.options, request.config_from, request.config_only]);
     let has_options = others.as_array().is_some_and(|values| !values.iter().all(http::is_empty))

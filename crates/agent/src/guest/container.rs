@@ -1,5 +1,7 @@
 //! Sets up the mounts, devices, limits and sysctls that container images expect from a container runtime.
 
+pub(super) mod cgroup;
+
 use std::ffi::CString;
 use std::fs::{self, Permissions};
 use std::io;
@@ -54,7 +56,7 @@ pub(super) fn prepare() -> io::Result<()> {
     };
     optional("/etc", fs::create_dir_all("/etc"));
     optional("/dev/mqueue", fs::create_dir_all("/dev/mqueue").and_then(|()| mount_new("mqueue", "/dev/mqueue", "")));
-    optional("cgroup2", mount_new("cgroup2", "/sys/fs/cgroup", ""));
+    optional("cgroup2", mount_cgroups());
     for (link, target) in LINKS {
         optional(link, symlink(target, link));
     }
@@ -72,6 +74,17 @@ pub(super) fn prepare() -> io::Result<()> {
     optional("the hostname", etc::set_hostname(etc::TEMPLATE_HOSTNAME));
     optional("the DNS server", etc::add_name_server());
     Ok(())
+}
+
+fn mount_cgroups() -> io::Result<()> {
+    if std::env::var_os(CONTAINER_MODE).is_none() {
+        return mount_new("cgroup2", "/sys/fs/cgroup", "");
+    }
+
+    // With `nsdelegate`, a container cannot change the limits of its own cgroup. Without `favordynmods`, each program would wait
+    // for an RCU grace period when it joins that cgroup.
+    mount_new("cgroup2", "/sys/fs/cgroup", "nsdelegate,favordynmods")?;
+    cgroup::create()
 }
 
 /// Mounts /run, /dev/shm and /tmp. They share one tmpfs: the OOM killer cannot free files, so together they must not fill RAM.

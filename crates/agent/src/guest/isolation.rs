@@ -1,22 +1,24 @@
-//! The namespaces and additional groups of a container's programs.
+//! The namespaces, limits and additional groups of a container's programs.
 //!
 //! The agent stays outside the namespaces. A mount namespace begins as a copy of the agent's mounts, and ends with the container's
 //! last process, so volumes and bind mounts are made before a run and removed after it.
 
 use std::ffi::CString;
-use std::fs::{self, Metadata};
+use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
 
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, getpid, pidfd_open};
 use rustix::thread::{ThreadNameSpaceType, move_into_thread_name_spaces};
 
+use super::container::cgroup;
 use super::log;
 use super::users::{User, user};
-use crate::protocol::workload::Launch;
+use crate::protocol::workload::{Confinement, Launch};
 use crate::sys;
 
 /// The surroundings of a new program. By default they are the agent's.
@@ -25,6 +27,12 @@ pub(super) struct Isolation {
     groups: Vec<String>,
     has_own_pids: bool,
     is_read_only: bool,
+    /// The limits of the container, if the program is part of one.
+    confinement: Option<Arc<Confinement>>,
+    /// Whether root keeps all capabilities in spite of them.
+    is_privileged: bool,
+    /// The `cgroup.procs` of the container's cgroup.
+    cgroup: Option<File>,
     /// The PID and a pidfd of the process whose namespaces the program joins. Without one, it gets new ones.
     first: Option<(i32, OwnedFd)>,
 }
@@ -35,19 +43,35 @@ pub(super) struct PidNamespace {
 }
 
 impl Isolation {
-    /// Returns the surroundings of a container's first process.
-    pub(super) fn new(launch: &Launch) -> Self {
-        Self { groups: launch.groups.clone(), has_own_pids: launch.is_pid_1, is_read_only: launch.is_read_only, first: None }
+    /// Prepares the surroundings of a container's first process.
+    pub(super) fn new(launch: &Launch, confinement: &Arc<Confinement>) -> io::Result<Self> {
+        Ok(Self::in_container(launch, confinement, cgroup::prepare(confinement)?))
     }
 
     /// Returns the surroundings of a further process of the container whose first process is `pid`.
-    pub(super) fn beside(launch: &Launch, pid: i32) -> io::Result<Self> {
+    pub(super) fn beside(launch: &Launch, confinement: &Arc<Confinement>, pid: i32) -> io::Result<Self> {
         let pidfd = pidfd_open(Pid::from_raw(pid).ok_or(Errno::SRCH)?, PidfdFlags::empty())?;
-        Ok(Self { first: Some((pid, pidfd)), ..Self::new(launch) })
+        Ok(Self { first: Some((pid, pidfd)), ..Self::in_container(launch, confinement, cgroup::of_process(pid)?) })
+    }
+
+    fn in_container(launch: &Launch, confinement: &Arc<Confinement>, cgroup: Option<File>) -> Self {
+        Self {
+            groups: launch.groups.clone(),
+            has_own_pids: launch.is_pid_1,
+            is_read_only: launch.is_read_only,
+            confinement: Some(Arc::clone(confinement)),
+            is_privileged: false,
+            cgroup,
+            first: None,
+        }
+    }
+
+    pub(super) fn privileged(self) -> Self {
+        Self { is_privileged: true, ..self }
     }
 
     pub(super) fn has_namespaces(&self) -> bool {
-        self.has_own_pids || self.is_read_only
+        self.confinement.is_some()
     }
 
     /// Looks up the program's user. Returns `None` for root without additional groups.
@@ -86,18 +110,37 @@ impl Isolation {
         Ok(Some(PidNamespace { agent }))
     }
 
-    /// Makes a command start in the container's mount namespace, if it has one, and in a directory.
+    /// Makes a command start in a directory, and with the cgroup, the mounts and the limits of its container, if it has one.
     pub(super) fn enter_directory(&self, command: &mut Command, directory: &str) -> io::Result<()> {
-        if let Some((_, first)) = self.first.as_ref().filter(|_| self.has_namespaces()) {
-            sys::in_mount_namespace(command, first.try_clone()?, CString::new(directory)?);
+        let Some(confinement) = &self.confinement else {
+            command.current_dir(directory);
             return Ok(());
+        };
+
+        // The root of a new cgroup namespace is the cgroup that its creator is in.
+        if let Some(cgroup) = &self.cgroup {
+            sys::in_cgroup(command, cgroup.try_clone()?);
+        }
+        if let Some((_, first)) = &self.first {
+            sys::in_namespaces(command, first.try_clone()?, CString::new(directory)?);
+        } else {
+            command.current_dir(directory);
+            sys::in_new_namespaces(command, self.mount_plan(confinement)?);
         }
 
-        command.current_dir(directory);
-        if self.has_namespaces() {
-            sys::in_new_mount_namespace(command, self.has_own_pids, self.is_read_only);
-        }
+        sys::confine(command, confinement, if self.is_privileged { 0 } else { confinement.dropped_capabilities });
         Ok(())
+    }
+
+    fn mount_plan(&self, confinement: &Confinement) -> io::Result<sys::MountPlan> {
+        Ok(sys::MountPlan {
+            has_own_pids: self.has_own_pids,
+            has_own_cgroup: self.cgroup.is_some(),
+            shm_options: confinement.shm_bytes.map(|bytes| CString::new(format!("size={bytes}"))).transpose()?,
+            read_only_paths: c_strings(&confinement.read_only_paths)?,
+            masked_paths: c_strings(&confinement.masked_paths)?,
+            is_read_only: self.is_read_only,
+        })
     }
 }
 
@@ -107,4 +150,8 @@ impl Drop for PidNamespace {
             log(&format!("cannot leave a container's PID namespace: {error}"));
         }
     }
+}
+
+fn c_strings(texts: &[String]) -> io::Result<Vec<CString>> {
+    texts.iter().map(|text| CString::new(text.as_str()).map_err(io::Error::from)).collect()
 }

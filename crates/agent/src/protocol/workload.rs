@@ -56,6 +56,10 @@ pub enum WorkloadRequest {
         /// An absolute path.
         path: String,
     },
+    /// Like `Launch`, with limits for all programs of the workload. Needs revision 13.
+    LaunchConfined(Box<Launch>, Box<Confinement>),
+    /// Like `Spawn`, but root keeps all capabilities. Needs revision 13.
+    SpawnPrivileged(Spawn),
 }
 
 /// Request to start a run.
@@ -94,6 +98,51 @@ pub struct Launch {
     pub restart: Restart,
     /// The health check, if any.
     pub health_check: Option<HealthCheck>,
+}
+
+/// Limits for the workload's program, its health check, and the programs that are spawned in it. The default has none.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Confinement {
+    /// The capabilities that are removed from the bounding set, as a mask.
+    pub dropped_capabilities: u64,
+    /// Whether set-user-ID bits and file capabilities have no effect.
+    pub has_no_new_privileges: bool,
+    /// Whether opening a block device fails. Root could otherwise write to the disk beneath its mounts.
+    pub denies_block_devices: bool,
+    /// Limits of each process.
+    pub resource_limits: Vec<ResourceLimit>,
+    /// The cgroup's limit on processes and threads.
+    pub pids_max: Option<u64>,
+    /// The cgroup's limit on memory.
+    pub memory_bytes_max: Option<u64>,
+    /// The cgroup's limit on CPU time.
+    pub cpu_max: Option<CpuMax>,
+    /// Size of a /dev/shm of the workload's own.
+    pub shm_bytes: Option<u64>,
+    /// Paths that are read-only if they exist, parents first.
+    pub read_only_paths: Vec<String>,
+    /// Paths that appear empty if they exist.
+    pub masked_paths: Vec<String>,
+}
+
+/// The arguments of setrlimit(2). `u64::MAX` means no limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResourceLimit {
+    /// Linux's number of the resource.
+    pub resource: u8,
+    /// The soft limit.
+    pub soft: u64,
+    /// The hard limit.
+    pub hard: u64,
+}
+
+/// The content of a cgroup's `cpu.max`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CpuMax {
+    /// CPU time in each period.
+    pub quota_us: u64,
+    /// Length of the period.
+    pub period_us: u64,
 }
 
 /// The exits after which the agent starts the program again.

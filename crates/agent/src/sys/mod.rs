@@ -13,7 +13,7 @@ pub(crate) use guest::{
     notify_on_signals, open_by_handle, remove_partition, reseed, resize_ext4, thaw, with_terminal,
 };
 #[cfg(feature = "guest")]
-pub(crate) use namespaces::{in_mount_namespace, in_new_mount_namespace, kill, unshare_pids};
+pub(crate) use namespaces::{MountPlan, confine, deny_block_devices, in_namespaces, in_new_namespaces, kill, unshare_pids};
 
 use std::io;
 

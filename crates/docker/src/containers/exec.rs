@@ -72,8 +72,13 @@ pub(crate) async fn start(engine: &Arc<Engine>, id: &str, mut call: Call) -> Res
     let keys = has_terminal.then_some(DetachKeys::parse(config.detach_keys.as_deref())?);
 
     let spawn = Spawn { program, tag: None, deadline_ms: None };
-    let is_current = guest::is_current(&mut guest).await?;
-    let request = if is_current { ToAgent::Workload(WorkloadRequest::Spawn(spawn)) } else { ToAgent::Spawn(spawn) };
+    let request = if config.privileged == Some(true) && guest::can_confine(&mut guest).await? {
+        ToAgent::Workload(WorkloadRequest::SpawnPrivileged(spawn))
+    } else if guest::is_current(&mut guest).await? {
+        ToAgent::Workload(WorkloadRequest::Spawn(spawn))
+    } else {
+        ToAgent::Spawn(spawn)
+    };
     let started = match guest::ask(&mut guest, request).await {
         Ok(FromAgent::Started { pid }) => change(engine, id, |exec| exec.pid = pid).map(|_| pid),
         other => Err(other.err().unwrap_or_else(guest::unexpected)),
@@ -188,8 +193,8 @@ pub(crate) fn inspect(engine: &Engine, id: &str) -> Result<Response> {
         "OpenStdin": config.attach_stdin == Some(true), "OpenStdout": config.attach_stdout == Some(true),
         "OpenStderr": config.attach_stderr == Some(true), "CanRemove": false, "DetachKeys": config.detach_keys.unwrap_or_default(),
         "ProcessConfig": {
-            "entrypoint": command.first(), "arguments": command.get(1..), "tty": config.tty == Some(true), "privileged": false,
-            "user": config.user.unwrap_or_default(),
+            "entrypoint": command.first(), "arguments": command.get(1..), "tty": config.tty == Some(true),
+            "privileged": config.privileged == Some(true), "user": config.user.unwrap_or_default(),
         },
     })))
 }

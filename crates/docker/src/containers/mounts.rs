@@ -9,7 +9,7 @@ use api::ErrorCode;
 use api::rules::docker_name;
 use api::wire::{AttachVolumesRequest, DetachVolumesRequest, VolumeMode, VolumeMount};
 
-use super::{binds, machine};
+use super::{binds, machine, options};
 use crate::container_record::{Container, Mount, MountKind};
 use crate::engine::{Engine, Local};
 use crate::error::{Error, Result};
@@ -109,7 +109,11 @@ async fn mount_all(
             Some(bind) => Some(binds::copy_in(guest, index, bind, !mount.is_read_only).await?),
             None => None,
         };
-        let request = BuildRequest::Mount { source, target: mount.target.clone(), is_read_only: mount.is_read_only };
+        let request = if mount.kind == MountKind::Tmpfs && guest::can_confine(guest).await? {
+            BuildRequest::MountTmpfs(options::tmpfs(mount))
+        } else {
+            BuildRequest::Mount { source, target: mount.target.clone(), is_read_only: mount.is_read_only }
+        };
         guest::ask(guest, ToAgent::Build(request)).await?;
     }
     attach(engine, container, &volumes, may_only_read).await

@@ -1,5 +1,6 @@
-//! Checks the options of a new container. Each is honoured, refused, or ignored with a warning.
+//! Checks the options of a new container. Each is honoured, refused, or ignored with a warning. One that confines is never ignored.
 
+mod confinement;
 mod mounts;
 
 use std::collections::BTreeMap;
@@ -14,19 +15,19 @@ use crate::container_record::{Endpoint, Port, check_name, given};
 use crate::engine::Size;
 use crate::error::{Error, Result};
 use crate::http::is_empty;
-pub(crate) use mounts::MountOptions;
+pub(crate) use confinement::{confinement, is_confined};
+pub(crate) use mounts::{MountOptions, tmpfs};
 
-/// The keys that are honoured, at the top and in `HostConfig`. In its own kernel, root has all privileges and devices anyway.
+/// The keys that are honoured, at the top and in `HostConfig`. A guest has no swap, so it keeps every limit on that.
 const CONFIG: &str = "ArgsEscaped AttachStderr AttachStdin AttachStdout Cmd Entrypoint Env ExposedPorts Healthcheck HostConfig \
     Hostname Image Labels NetworkDisabled NetworkingConfig OnBuild OpenStdin Shell StdinOnce StopSignal StopTimeout Tty User \
     Volumes WorkingDir";
-const HOST: &str = "AutoRemove Binds CapAdd ConsoleSize ContainerIDFile CpuPeriod CpuQuota ExtraHosts GroupAdd Init Links LogConfig \
-    Memory Mounts NanoCpus NetworkMode PortBindings Privileged PublishAllPorts ReadonlyRootfs RestartPolicy Sysctls Tmpfs VolumesFrom";
-/// The keys of `HostConfig` that protect or share a host's kernel, and so are harmless to ignore. All others are refused.
-const HARMLESS: &str = "Annotations BlkioDeviceReadBps BlkioDeviceReadIOps BlkioDeviceWriteBps BlkioDeviceWriteIOps BlkioWeight \
-    BlkioWeightDevice CapDrop CgroupParent CgroupnsMode CpuShares CpusetCpus CpusetMems DeviceCgroupRules Isolation MaskedPaths \
-    MemoryReservation MemorySwap MemorySwappiness OomKillDisable OomScoreAdj PidsLimit ReadonlyPaths Runtime SecurityOpt ShmSize \
-    StorageOpt Ulimits UsernsMode";
+const HOST: &str = "AutoRemove Binds CapAdd CapDrop ConsoleSize ContainerIDFile CpuPeriod CpuQuota ExtraHosts GroupAdd Init Links \
+    LogConfig MaskedPaths Memory MemorySwap Mounts NanoCpus NetworkMode PidsLimit PortBindings Privileged PublishAllPorts \
+    ReadonlyPaths ReadonlyRootfs RestartPolicy SecurityOpt ShmSize Sysctls Tmpfs Ulimits VolumesFrom";
+/// The keys of `HostConfig` that set priorities or protect a host's kernel, and so are harmless to ignore. All others are refused.
+const HARMLESS: &str = "Annotations BlkioWeight BlkioWeightDevice CgroupnsMode CpuShares DeviceCgroupRules Isolation \
+    MemoryReservation MemorySwappiness OomKillDisable OomScoreAdj Runtime UsernsMode";
 /// The keys of `HostConfig` that share a namespace. With `host`, that is the namespace of the container's own machine.
 const NAMESPACES: &str = "IpcMode PidMode UTSMode";
 /// Docker's log drivers, other than `json-file` and `none`.
@@ -73,6 +74,7 @@ impl Options {
         let networking: Option<NetworkingConfig> = typed(body.remove("NetworkingConfig").unwrap_or_default())?;
         let config: ContainerConfig = typed(body.into())?;
         let host: HostConfig = typed(host.into())?;
+        confinement(&host)?;
         let mounts = MountOptions::parse(&host, &mut warnings)?;
         let mut options =
             Self { config, host, mounts, ports: Vec::new(), networks: BTreeMap::new(), hosts: Vec::new(), warnings };
@@ -164,7 +166,6 @@ impl Options {
 
 /// Returns a machine's size, and its CPU time in thousandths of a CPU if its vCPUs do not limit that.
 pub(crate) fn size(host: &HostConfig, default: Size) -> (Size, Option<u64>) {
-    let positive = |value: Option<i64>| u64::try_from(value?).ok().filter(|value| *value > 0);
     let ram = |limit: u64| (limit + KERNEL_BYTES).next_multiple_of(MEMORY_STEP_BYTES).max(MEMORY_BYTES_MIN);
     let memory_bytes = positive(host.memory).map_or(default.memory_bytes, ram);
 
@@ -180,11 +181,11 @@ pub(crate) fn updated(old: &HostConfig, body: &Map<String, Value>) -> Result<(Ho
     let mut host = json!(old);
     let changed = body.iter().filter(|(key, value)| !is_empty(value) && host[*key] != **value);
     let changed: Map<String, Value> = changed.map(|(key, value)| (key.clone(), value.clone())).collect();
-    if ["Memory", "NanoCpus", "CpuQuota", "CpuPeriod"].iter().any(|key| changed.contains_key(*key)) {
-        return Err(Error::unsupported("changing the memory or the CPUs of a container; create it again"));
+    if ["Memory", "NanoCpus", "CpuQuota", "CpuPeriod", "PidsLimit"].iter().any(|key| changed.contains_key(*key)) {
+        return Err(Error::unsupported("changing the memory, the CPUs or the process limit of a container; create it again"));
     }
 
-    let warnings = check_keys(&changed, "RestartPolicy")?;
+    let warnings = check_keys(&changed, "MemorySwap RestartPolicy")?;
     for (key, value) in changed {
         host[key] = value;
     }
@@ -291,6 +292,11 @@ fn typed<T: DeserializeOwned>(value: Value) -> Result<T> {
     serde_json::from_value(value).map_err(|error| Error::invalid(format!("invalid JSON: {:.200}", error.to_string())))
 }
 
+/// Returns a limit, unless it is 0 or -1, which both mean that there is none.
+fn positive(value: Option<i64>) -> Option<u64> {
+    u64::try_from(value?).ok().filter(|value| *value > 0)
+}
+
 fn has(list: &str, word: &str) -> bool {
     list.split(' ').any(|known| known == word)
 }
@@ -302,8 +308,8 @@ fn ignored(option: &str) -> String {
 /// Returns the keys that are not in a list, and do not have their default.
 fn set_keys<'a>(object: &'a Map<String, Value>, list: &'a str) -> impl Iterator<Item = &'a str> {
     let is_default = |key: &str, value: &Value| match key {
-        "MemorySwappiness" | "MemorySwap" | "PidsLimit" if *value == -1 => true,
-        "IpcMode" if *value == "private" => true,
+        "MemorySwappiness" if *value == -1 => true,
+        "CgroupnsMode" | "IpcMode" if *value == "private" => true,
         _ => is_empty(value),
     };
     object.iter().filter(move |(key, value)| !has(list, key) && !is_default(key, value)).map(|(key, _)| key.as_str())
@@ -326,8 +332,20 @@ mod tests {
         let defaults =
             json!({"RestartPolicy": {"Name": "no"}, "MemorySwappiness": -1, "LogConfig": {"Type": "", "Config": {}}});
         assert!(parse(defaults).unwrap().warnings.is_empty());
-        assert_eq!(parse(json!({"PidsLimit": 5})).unwrap().warnings, ["farfork ignores the option PidsLimit"]);
+        assert_eq!(parse(json!({"CpuShares": 5})).unwrap().warnings, ["farfork ignores the option CpuShares"]);
         for refused in [
+            json!({"CapDrop": ["NO_SUCH"]}),
+            json!({"Ulimits": [{"Name": "files", "Soft": 1, "Hard": 1}]}),
+            json!({"Ulimits": [{"Name": "nofile", "Soft": 2, "Hard": 1}]}),
+            json!({"SecurityOpt": ["seccomp={}"]}),
+            json!({"SecurityOpt": ["apparmor=strict"]}),
+            json!({"ReadonlyPaths": ["/"]}),
+            json!({"CpusetCpus": "0"}),
+            json!({"CgroupParent": "limited"}),
+            json!({"StorageOpt": {"size": "1G"}}),
+            json!({"BlkioDeviceWriteBps": [{"Path": "/dev/vda", "Rate": 1}]}),
+            json!({"Tmpfs": {"/t": "nosymfollow"}}),
+            json!({"Binds": ["a:/b:noexec"]}),
             json!({"PidMode": "container:a"}),
             json!({"FutureOption": 1}),
             json!({"RestartPolicy": {"Name": "always"}, "AutoRemove": true}),

@@ -1,12 +1,13 @@
 //! Starts containers.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use agent::protocol::workload::{self, Launch, Report, Restart, Start, WorkloadRequest};
 use agent::protocol::{Exec, FromAgent};
 use hyper::StatusCode;
 
-use super::{binds, create, follower, health, joins, machine, mounts, ports, removal, short_run, state};
+use super::{binds, create, follower, health, joins, machine, mounts, options, ports, removal, short_run, state};
 use crate::container_record::{Container, MountKind, Status, find, no_such, terminal_size};
 use crate::engine::{Engine, LinkState, Local};
 use crate::error::{Error, Result};
@@ -96,6 +97,14 @@ async fn run(engine: &Arc<Engine>, mut stored: Stored<Container>, local: &Local)
             "the image was booted with the guest files of an earlier farfork; update them, and pull it again",
         ));
     }
+    if !has.confinement && options::is_confined(&stored.host)? {
+        return Err(guest::too_old("--cap-drop, --read-only, --pids-limit, --ulimit, --security-opt and options of --tmpfs"));
+    }
+    let mut confinement = options::confinement(&stored.host)?;
+    if stored.mounts.iter().any(|mount| Path::new(&mount.target).starts_with("/dev/shm")) {
+        // A new /dev/shm would hide that mount.
+        confinement.shm_bytes = None;
+    }
     if stored.run.number == 0 && local.binds.get().is_none() {
         // The socket that has created the container may have been killed before it did this.
         machine::keep(engine, &stored).await?;
@@ -113,8 +122,10 @@ async fn run(engine: &Arc<Engine>, mut stored: Stored<Container>, local: &Local)
     let number = request.start.run;
     let status = loop {
         // The agent starts a run only once.
-        let launched = if has.containers {
-            launch(&mut guest, request.clone()).await
+        let launched = if has.confinement {
+            launch(&mut guest, WorkloadRequest::LaunchConfined(Box::new(request.clone()), Box::new(confinement.clone()))).await
+        } else if has.containers {
+            launch(&mut guest, WorkloadRequest::Launch(Box::new(request.clone()))).await
         } else {
             start_in_earlier_agent(&mut guest, request.clone()).await
         };
@@ -218,8 +229,8 @@ fn launch_of(container: &Container, hosts: Vec<String>) -> Launch {
     }
 }
 
-async fn launch(guest: &mut Guest, request: Launch) -> Result<workload::Status> {
-    match guest::ask_workload(guest, WorkloadRequest::Launch(Box::new(request))).await? {
+async fn launch(guest: &mut Guest, request: WorkloadRequest) -> Result<workload::Status> {
+    match guest::ask_workload(guest, request).await? {
         FromAgent::Workload(Report::Status(status)) => Ok(*status),
         _ => Err(guest::unexpected()),
     }
@@ -227,8 +238,8 @@ async fn launch(guest: &mut Guest, request: Launch) -> Result<workload::Status> 
 
 /// Starts the program beside an agent that has no namespaces.
 async fn start_in_earlier_agent(guest: &mut Guest, request: Launch) -> Result<workload::Status> {
-    if request.is_read_only || !request.groups.is_empty() || !request.sysctls.is_empty() || request.restart != Restart::Never {
-        return Err(guest::too_old("--restart, --read-only, --group-add and --sysctl"));
+    if !request.groups.is_empty() || !request.sysctls.is_empty() || request.restart != Restart::Never {
+        return Err(guest::too_old("--restart, --group-add and --sysctl"));
     }
 
     let run = request.start.run;

@@ -22,22 +22,11 @@ use crate::error::{Error, Result, blocking};
 use crate::filters::Labels;
 use crate::http::{self, Call, Response, Sink, is_empty};
 
-const REFUSED: [&str; 3] = ["remote", "outputs", "session"];
+/// Parameters that would change the result, or that limit the steps.
+const REFUSED: [&str; 9] =
+    ["remote", "outputs", "session", "cgroupparent", "cpuquota", "cpusetcpus", "cpusetmems", "memory", "ulimits"];
 /// Parameters that would not change the image.
-const IGNORED: [&str; 12] = [
-    "cgroupparent",
-    "cpuperiod",
-    "cpuquota",
-    "cpusetcpus",
-    "cpusetmems",
-    "cpushares",
-    "isolation",
-    "memory",
-    "memswap",
-    "shmsize",
-    "squash",
-    "ulimits",
-];
+const IGNORED: [&str; 6] = ["cpuperiod", "cpushares", "isolation", "memswap", "shmsize", "squash"];
 /// Parameters with which a part of the build cache is spared.
 const PRUNE_LIMITS: [&str; 5] = ["filters", "keep-storage", "reserved-space", "max-used-space", "min-free-space"];
 

@@ -17,7 +17,7 @@ use crate::records::new_id;
 /// Returns the template for a container of this size. The cluster boots another size, or an image of an earlier release, once.
 pub(crate) async fn template_for(engine: &Engine, image: &Image, size: Size) -> Result<String> {
     let image = &migrated(engine, image).await?;
-    if size == image.size && agent::Capabilities::of(image.agent_revision).containers {
+    if size == image.size && agent::Capabilities::of(image.agent_revision).confinement {
         return Ok(image.template.clone());
     }
 

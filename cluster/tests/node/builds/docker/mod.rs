@@ -134,6 +134,7 @@ fn real_docker_commands_print_what_dockers_own_engine_prints() {
     let Some(stage) = Stage::start() else { return };
     stage.assert_transcript("");
     stage.assert_transcript("-programs");
+    stage.sh(1, &format!("timeout 300 {SCRIPTS}/confinement.sh"));
 }
 
 #[test]

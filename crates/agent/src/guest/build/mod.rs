@@ -37,6 +37,7 @@ pub(super) fn serve(guest: &Guest, stream: &mut VsockStream, request: BuildReque
         BuildRequest::Mount { source, target, is_read_only } => {
             guest.mounts.lock().mount(source.as_deref(), &target, is_read_only)
         }
+        BuildRequest::MountTmpfs(tmpfs) => guest.mounts.lock().mount_tmpfs(&tmpfs),
         BuildRequest::Unmount => guest.mounts.lock().clear(),
         BuildRequest::PackDisk => read_disk(guest, stream, disk::pack),
         BuildRequest::ListDisk => read_disk(guest, stream, disk::list),

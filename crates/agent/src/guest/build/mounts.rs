@@ -1,15 +1,16 @@
 //! The mounts of a `RUN` step, which leave no trace in the image.
 
+use std::ffi::CString;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
-use rustix::mount::{MountFlags, UnmountFlags, mount_bind, mount_remount, unmount};
+use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, mount_remount, unmount};
 
-use super::super::container::{context, mount_new};
+use super::super::container::context;
 use super::super::links::{create_directories, follow_dangling};
-use crate::build::{DISK_STAGING, MEMORY_STAGING};
+use crate::build::{DISK_STAGING, MEMORY_STAGING, Tmpfs};
 
 /// Changes to undo after a step, oldest first.
 #[derive(Default)]
@@ -23,26 +24,25 @@ enum Change {
         /// The mount point as the step names it.
         target: String,
         path: PathBuf,
-        is_read_only: bool,
+        flags: MountFlags,
     },
 }
 
 impl Mounts {
     pub(super) fn mount(&mut self, source: Option<&str>, target: &str, is_read_only: bool) -> io::Result<()> {
-        let failed = |error: io::Error| context(&format!("mounting {target}"), error);
-        let is_file = source.is_some_and(|source| Path::new(source).is_file());
-        let path = self.prepare_mount_point(Path::new(target), is_file).map_err(failed)?;
-        self.check_hides_none(target, &path).map_err(failed)?;
+        let flags = if is_read_only { MountFlags::RDONLY } else { MountFlags::empty() };
+        self.add(source, target, flags, "").map_err(|error| context(&format!("mounting {target}"), error))
+    }
 
-        match source {
-            Some(source) => mount_bind(source, target).map_err(|error| failed(error.into()))?,
-            None => mount_new("tmpfs", target, "")?,
-        }
-        self.0.push(Change::Mounted { target: target.to_owned(), path: path.clone(), is_read_only });
-        if is_read_only {
-            remount(&path, MountFlags::RDONLY).map_err(failed)?;
-        }
-        Ok(())
+    pub(super) fn mount_tmpfs(&mut self, tmpfs: &Tmpfs) -> io::Result<()> {
+        let mut flags = MountFlags::empty();
+        flags.set(MountFlags::RDONLY, tmpfs.is_read_only);
+        flags.set(MountFlags::NOEXEC, !tmpfs.allows_exec);
+        flags.set(MountFlags::NOSUID, !tmpfs.allows_suid);
+        flags.set(MountFlags::NODEV, !tmpfs.allows_devices);
+
+        let added = self.add(None, &tmpfs.target, flags, &tmpfs.options.join(","));
+        added.map_err(|error| context(&format!("mounting a tmpfs at {}", tmpfs.target), error))
     }
 
     pub(super) fn clear(&mut self) -> io::Result<()> {
@@ -69,6 +69,22 @@ impl Mounts {
         Ok(())
     }
 
+    /// Mounts `source`, or else a tmpfs with these options.
+    fn add(&mut self, source: Option<&str>, target: &str, flags: MountFlags, options: &str) -> io::Result<()> {
+        let is_file = source.is_some_and(|source| Path::new(source).is_file());
+        let path = self.prepare_mount_point(Path::new(target), is_file)?;
+        self.check_hides_none(target, &path)?;
+
+        let options = CString::new(options)?;
+        match source {
+            Some(source) => mount_bind(source, target)?,
+            None => mount("tmpfs", target, "tmpfs", MountFlags::empty(), options.as_c_str())?,
+        }
+        self.0.push(Change::Mounted { target: target.to_owned(), path: path.clone(), flags });
+
+        if flags.is_empty() { Ok(()) } else { remount(&path, flags) }
+    }
+
     /// Creates a missing mount point, even within a read-only mount of this step, and returns its real path.
     fn prepare_mount_point(&mut self, target: &Path, is_file: bool) -> io::Result<PathBuf> {
         let path = follow_dangling(target)?;
@@ -77,10 +93,10 @@ impl Mounts {
             return Ok(existing);
         }
 
-        if let Some(outer) = self.read_only_mount_of(&existing) {
-            remount(&outer, MountFlags::empty())?;
+        if let Some((outer, flags)) = self.read_only_mount_of(&existing) {
+            remount(&outer, flags - MountFlags::RDONLY)?;
             let created = self.create(&path, is_file);
-            remount(&outer, MountFlags::RDONLY)?;
+            remount(&outer, flags)?;
             created?;
         } else {
             self.create(&path, is_file)?;
@@ -115,13 +131,13 @@ impl Mounts {
         Ok(())
     }
 
-    /// Returns the mount that a directory is in, if that is read-only.
-    fn read_only_mount_of(&self, directory: &Path) -> Option<PathBuf> {
+    /// Returns the mount that a directory is in, with its flags, if that is read-only.
+    fn read_only_mount_of(&self, directory: &Path) -> Option<(PathBuf, MountFlags)> {
         for change in self.0.iter().rev() {
-            if let Change::Mounted { path, is_read_only, .. } = change
+            if let Change::Mounted { path, flags, .. } = change
                 && directory.starts_with(path)
             {
-                return is_read_only.then(|| path.clone());
+                return flags.contains(MountFlags::RDONLY).then(|| (path.clone(), *flags));
             }
         }
         None
@@ -153,7 +169,8 @@ mod tests {
             ("usr/lib/cache/inner", false),
             ("usr/li", false),
         ] {
-            let earlier = Change::Mounted { target: at("lib/cache"), path: root.join("usr/lib/cache"), is_read_only: false };
+            let earlier =
+                Change::Mounted { target: at("lib/cache"), path: root.join("usr/lib/cache"), flags: MountFlags::empty() };
 
             // The source does not exist, so nothing is mounted in any case.
             let error = Mounts(vec![earlier]).mount(Some(&at("absent")), &at(target), false).unwrap_err();

@@ -27,7 +27,7 @@ use super::isolation::Isolation;
 use super::links::create_directories;
 use super::response::{failed, respond};
 use super::{Guest, etc, log, programs};
-use crate::protocol::workload::{End, Health, Launch, Report, Restart, Status, TAG, WorkloadRequest};
+use crate::protocol::workload::{Confinement, End, Health, Launch, Report, Restart, Status, TAG, WorkloadRequest};
 use crate::protocol::{Exit, FrameError, FromAgent, send};
 use crate::sandbox::Spawn;
 use output::{Log, Reader};
@@ -57,6 +57,7 @@ struct State {
     version: u64,
     /// The request of the latest run. Its restart policy is `restart`.
     launch: Arc<Launch>,
+    confinement: Arc<Confinement>,
     restart: Restart,
     restart_delay: Duration,
     began: Option<Beginning>,
@@ -193,7 +194,7 @@ impl Workload {
         if !state.status.is_running() {
             return Err(Errno::SRCH.into());
         }
-        Isolation::beside(&state.launch, state.status.pid)
+        Isolation::beside(&state.launch, &state.confinement, state.status.pid)
     }
 }
 
@@ -201,18 +202,16 @@ pub(super) fn serve(guest: &Guest, stream: &mut VsockStream, request: WorkloadRe
     let workload = &guest.workload;
     let reader = || Reader::new(workload).map_err(FrameError::Io);
     match request {
-        WorkloadRequest::Start(start) => match launch(guest, Launch { start, ..Launch::default() }) {
+        WorkloadRequest::Start(start) => match launch(guest, Launch { start, ..Launch::default() }, Confinement::default()) {
             Ok(status) => send(stream, &FromAgent::Started { pid: status.pid }),
             Err(error) => send(stream, &failed("", &error)),
         },
-        WorkloadRequest::Launch(request) => match launch(guest, *request) {
-            Ok(status) => send(stream, &FromAgent::Workload(Report::Status(Box::new(status)))),
-            Err(error) => send(stream, &failed("", &error)),
-        },
-        WorkloadRequest::Spawn(spawn) => match workload.isolation() {
-            Ok(isolation) => programs::spawn_isolated(guest, stream, spawn, &isolation),
-            Err(error) => send(stream, &failed("entering the container", &error)),
-        },
+        WorkloadRequest::Launch(request) => report_launch(stream, launch(guest, *request, Confinement::default())),
+        WorkloadRequest::LaunchConfined(request, confinement) => report_launch(stream, launch(guest, *request, *confinement)),
+        WorkloadRequest::Spawn(spawn) => spawn_beside(guest, stream, spawn, workload.isolation()),
+        WorkloadRequest::SpawnPrivileged(spawn) => {
+            spawn_beside(guest, stream, spawn, workload.isolation().map(Isolation::privileged))
+        }
         WorkloadRequest::Wait { run } => wait(workload, stream, &reader()?, run),
         WorkloadRequest::Watch => watch(workload, stream, &reader()?),
         WorkloadRequest::Read { from, until_run, is_lossless } => reader()?.read(stream, from, until_run, is_lossless),
@@ -239,8 +238,27 @@ pub(super) fn serve(guest: &Guest, stream: &mut VsockStream, request: WorkloadRe
     }
 }
 
+fn report_launch(stream: &mut VsockStream, launched: io::Result<Status>) -> Result<(), FrameError> {
+    match launched {
+        Ok(status) => send(stream, &FromAgent::Workload(Report::Status(Box::new(status)))),
+        Err(error) => send(stream, &failed("", &error)),
+    }
+}
+
+fn spawn_beside(
+    guest: &Guest,
+    stream: &mut VsockStream,
+    spawn: Spawn,
+    isolation: io::Result<Isolation>,
+) -> Result<(), FrameError> {
+    match isolation {
+        Ok(isolation) => programs::spawn_isolated(guest, stream, spawn, &isolation),
+        Err(error) => send(stream, &failed("entering the container", &error)),
+    }
+}
+
 /// Starts the run of a request, unless that has been started or another is under way.
-fn launch(guest: &Guest, request: Launch) -> io::Result<Status> {
+fn launch(guest: &Guest, request: Launch, confinement: Confinement) -> io::Result<Status> {
     let workload = &guest.workload;
     let _starting = workload.starting.lock();
     let status = workload.state.lock().status.clone();
@@ -250,6 +268,7 @@ fn launch(guest: &Guest, request: Launch) -> io::Result<Status> {
 
     prepare(&request)?;
     let mut state = workload.state.lock();
+    state.confinement = Arc::new(confinement);
     state.restart = request.restart;
     state.restart_delay = Duration::ZERO;
     drop(state);
@@ -283,11 +302,14 @@ fn start_run(guest: &Guest, request: Arc<Launch>, run: u64, restarts: u64) -> io
         create_directories(Path::new(directory), None)?;
     }
 
+    let confinement = Arc::clone(&workload.state.lock().confinement);
+    let isolation = Isolation::new(&request, &confinement)?;
+
     let began = Beginning { time: Instant::now(), oom_kills: guest.oom.kills().len(), disk_bytes: disk_bytes() };
     let started_ns = unix_ns();
     workload.state.lock().is_killed = false;
     let spawn = Spawn { program, tag: Some(TAG.to_owned()), deadline_ms: None };
-    let pid = programs::begin(guest, None, spawn, &Isolation::new(&request))?;
+    let pid = programs::begin(guest, None, spawn, &isolation)?;
 
     let mut state = workload.state.lock();
     let health = request.health_check.as_ref().map(|_| Health::default());

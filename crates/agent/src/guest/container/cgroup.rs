@@ -1,0 +1,93 @@
+//! The cgroup of a container's programs, which they see as the root of /sys/fs/cgroup.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+
+use super::context;
+use crate::protocol::workload::Confinement;
+use crate::sys;
+
+const ROOT: &str = "/sys/fs/cgroup";
+const GROUP: &str = "/sys/fs/cgroup/farfork-container";
+/// The type of a cgroup v2 file system, from linux/magic.h.
+const CGROUP2_SUPER_MAGIC: rustix::fs::FsWord = 0x6367_7270;
+
+/// Creates the cgroup, with all controllers that the kernel has.
+pub(super) fn create() -> io::Result<()> {
+    let controllers = fs::read_to_string(format!("{ROOT}/cgroup.controllers"))?;
+    let enabling: Vec<String> = controllers.split_whitespace().map(|name| format!("+{name}")).collect();
+    fs::write(format!("{ROOT}/cgroup.subtree_control"), enabling.join(" "))?;
+    fs::create_dir_all(GROUP)
+}
+
+/// Sets the limits for a run, and opens the file through which its first process joins the cgroup. Returns `None` if there are no
+/// cgroups, and the machine's size enforces all limits.
+pub(in crate::guest) fn prepare(confinement: &Confinement) -> io::Result<Option<File>> {
+    if !is_mounted() {
+        if confinement.denies_block_devices || confinement.pids_max.is_some() {
+            return Err(io::Error::other(format!("the container's limits need cgroups; mount nothing at {ROOT}")));
+        }
+        return Ok(None);
+    }
+
+    let prepared = reset().and_then(|()| set_limits(confinement)).and_then(|()| open_procs(GROUP));
+    prepared.map(Some).map_err(|error| context("setting the limits of the container's cgroup", error))
+}
+
+/// Opens the file through which a process joins the cgroup of another. A container that manages cgroups moves its first process
+/// to a child, after which the container's own cgroup accepts no processes.
+pub(in crate::guest) fn of_process(pid: i32) -> io::Result<Option<File>> {
+    if !is_mounted() {
+        return Ok(None);
+    }
+
+    let groups = fs::read_to_string(format!("/proc/{pid}/cgroup"))?;
+    let own = groups.lines().find_map(|line| line.strip_prefix("0::"));
+    own.map(|own| open_procs(&format!("{ROOT}{own}"))).transpose()
+}
+
+/// Returns whether the kernel has cgroups, and no mount of the container covers them.
+fn is_mounted() -> bool {
+    rustix::fs::statfs(ROOT).is_ok_and(|found| found.f_type == CGROUP2_SUPER_MAGIC)
+}
+
+/// Makes sure that the cgroup exists and accepts processes, which it does not if an earlier run has given it children.
+fn reset() -> io::Result<()> {
+    match fs::read_to_string(format!("{GROUP}/cgroup.subtree_control")) {
+        Ok(controllers) if controllers.trim().is_empty() => return Ok(()),
+        Ok(_) => remove(Path::new(GROUP))?,
+        Err(_) => {}
+    }
+    create()
+}
+
+fn remove(group: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(group)? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            remove(&entry.path())?;
+        }
+    }
+    fs::remove_dir(group)
+}
+
+fn set_limits(confinement: &Confinement) -> io::Result<()> {
+    if let Some(count) = confinement.pids_max {
+        fs::write(format!("{GROUP}/pids.max"), count.to_string())?;
+    }
+    if let Some(bytes) = confinement.memory_bytes_max {
+        fs::write(format!("{GROUP}/memory.max"), bytes.to_string())?;
+    }
+    if let Some(cpu) = confinement.cpu_max {
+        fs::write(format!("{GROUP}/cpu.max"), format!("{} {}", cpu.quota_us, cpu.period_us))?;
+    }
+    if confinement.denies_block_devices {
+        sys::deny_block_devices(&File::open(GROUP)?)?;
+    }
+    Ok(())
+}
+
+fn open_procs(group: &str) -> io::Result<File> {
+    File::options().write(true).open(format!("{group}/cgroup.procs"))
+}
