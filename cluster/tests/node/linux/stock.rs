@@ -130,6 +130,8 @@ fn assert_docker_like_environment(node: &Node, machine: &str) {
         ("cat /tmp/models/weights; touch /tmp/new /run/app/pid /var/lock/own", "1 2 3"),
         ("stat -fc %T /sys/fs/cgroup; stat -c %a /dev/fuse /tmp", "cgroup2fs\n666\n1777"),
         ("ulimit -Sn; ulimit -Hn", "65536\n1048576"),
+        ("grep signals /proc/self/limits | tr -dc '0-9 ' | xargs", "131072 131072"),
+        ("cd /proc/sys; cat fs/inotify/max_user_watches kernel/threads-max user/max_user_namespaces", "524288\n262144\n131072"),
     ] {
         let said = node.cli(&["exec", machine, "--user", "1000", "--", "sh", "-ec", command]);
         assert_eq!((said.code, said.out.trim_end()), (Some(0), expected), "{command}: {said:?}");
@@ -145,7 +147,7 @@ fn assert_kernel_features(node: &Node, machine: &str) {
     assert_eq!(sandboxed.code, Some(0), "{sandboxed:?}");
     assert_eq!(
         sh(node, machine, "cat /sys/fs/cgroup/cgroup.controllers /proc/sys/kernel/pid_max"),
-        "cpuset cpu io memory pids\n32768"
+        "cpuset cpu io memory pids\n4194304"
     );
     sh(
         node,

@@ -28,6 +28,23 @@ const SYSCTLS: [(&str, &str); 4] = [
     ("net/ipv4/ip_unprivileged_port_start", "0"),
     ("net/ipv4/ping_group_range", "0 2147483647"),
 ];
+/// Limits that the kernel derives from the size of RAM, or that distributions raise, with the values of an ordinary host. They
+/// reserve no memory.
+const KERNEL_LIMITS: [(&str, &str); 10] = [
+    ("fs/epoll/max_user_watches", "4194304"),
+    ("fs/fanotify/max_user_marks", "131072"),
+    ("fs/inotify/max_user_watches", "524288"),
+    ("kernel/pid_max", "4194304"),
+    ("kernel/threads-max", "262144"),
+    ("net/ipv4/tcp_max_orphans", "65536"),
+    ("net/ipv4/tcp_max_syn_backlog", "4096"),
+    ("net/ipv4/tcp_max_tw_buckets", "65536"),
+    ("net/netfilter/nf_conntrack_max", "262144"),
+    ("vm/max_map_count", "1048576"),
+];
+/// A user's limit on pending signals and on each kind of namespace, which the kernel sets to half of `threads-max` at boot.
+const PER_USER_MAX: u64 = 131_072;
+const NAMESPACES: [&str; 8] = ["cgroup", "ipc", "mnt", "net", "pid", "time", "user", "uts"];
 const LINKS: [(&str, &str); 5] = [
     ("/dev/fd", "/proc/self/fd"),
     ("/dev/stdin", "/proc/self/fd/0"),
@@ -66,6 +83,7 @@ pub(super) fn prepare() -> io::Result<()> {
     for (name, value) in SYSCTLS {
         optional(name, fs::write(format!("/proc/sys/{name}"), value));
     }
+    optional("the kernel's limits", raise_kernel_limits());
     optional("the open file limit", setrlimit(Resource::Nofile, OPEN_FILES).map_err(Into::into));
     optional("the process limit", setrlimit(Resource::Nproc, UNLIMITED).map_err(Into::into));
     let socket = rustix::net::socket(AddressFamily::INET, SocketType::DGRAM, None)?;
@@ -74,6 +92,22 @@ pub(super) fn prepare() -> io::Result<()> {
     optional("the hostname", etc::set_hostname(etc::TEMPLATE_HOSTNAME));
     optional("the DNS server", etc::add_name_server());
     Ok(())
+}
+
+fn raise_kernel_limits() -> io::Result<()> {
+    let set = |name: &str, value: &str| match fs::write(format!("/proc/sys/{name}"), value) {
+        // A kernel without the feature has no limit on it.
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(context(name, error)),
+        _ => Ok(()),
+    };
+    for (name, value) in KERNEL_LIMITS {
+        set(name, value)?;
+    }
+    for kind in NAMESPACES {
+        set(&format!("user/max_{kind}_namespaces"), &PER_USER_MAX.to_string())?;
+    }
+
+    Ok(setrlimit(Resource::Sigpending, Rlimit { current: Some(PER_USER_MAX), maximum: Some(PER_USER_MAX) })?)
 }
 
 fn mount_cgroups() -> io::Result<()> {
