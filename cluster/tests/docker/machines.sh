@@ -67,6 +67,20 @@ test "$(docker cp second:/data/file - | tar -xO)" = kept
 docker cp host second:/data 2>&1 | grep 'another container is writing'
 docker rm -fv second web
 
+# Not even the free blocks of a committed image hold a bind mount, of this run or of an earlier one.
+mkdir keys
+echo made-up-token-of-the-host >keys/token
+docker run --name keyed -v "$PWD/keys:/keys:ro" box sh -c 'sync; echo own >/own'
+docker start -a keyed
+farfork template ls | awk '{ print $1 }' >templates
+docker commit keyed committed
+template=$(farfork template ls | awk '{ print $1 }' | grep -vxFf templates)
+farfork template export "$template" exported
+test "$(tr -d '\0' <exported | grep -ac made-up-token)" = 0
+test "$(docker run --rm committed sh -c 'cat /own; ls /keys 2>/dev/null')" = own
+docker rm keyed
+docker rmi committed
+
 # An empty volume gets the image's files even for a reader.
 docker volume create empty
 docker run --rm -v empty:/etc:ro box test -s /etc/passwd

@@ -44,12 +44,7 @@ pub(crate) async fn import(engine: &Engine, mut call: Call) -> Result<Response> 
     let settings = changes::apply(Config::default(), &call.values("changes"))?;
     let comment = format!("{:.1024}", call.value("message").unwrap_or("Imported from -"));
 
-    let config = json!({"architecture": "amd64", "os": "linux", "config": settings}).to_string();
-    let packing = blocking(move || {
-        let layer = 0..files.metadata()?.len();
-        saved::of_one_image(config.as_bytes(), &files, std::slice::from_ref(&layer))
-    });
-    let image = unpack(engine, new_id(), packing.await?, settings).await?;
+    let image = of_files(engine, files, settings).await?;
 
     let image = Image { history: vec![Step::now(String::new(), comment.clone())], comment, ..image };
     image.register(engine, name.as_slice()).await?;
@@ -59,6 +54,16 @@ pub(crate) async fn import(engine: &Engine, mut call: Call) -> Result<Response> 
     let (response, sink) = http::streamed(http::JSON);
     sink.line(&json!({"status": format!("sha256:{}", image.id)})).await?;
     Ok(response)
+}
+
+/// Returns a new image with the files of a tar archive.
+pub(crate) async fn of_files(engine: &Engine, files: File, settings: Config) -> Result<Image> {
+    let config = json!({"architecture": "amd64", "os": "linux", "config": settings}).to_string();
+    let packing = blocking(move || {
+        let layer = 0..files.metadata()?.len();
+        saved::of_one_image(config.as_bytes(), &files, std::slice::from_ref(&layer))
+    });
+    unpack(engine, new_id(), packing.await?, settings).await
 }
 
 async fn load_all(engine: &Engine, archive: File, sink: &Sink) -> Result<()> {
