@@ -81,6 +81,19 @@ test "$(docker run --rm committed sh -c 'cat /own; ls /keys 2>/dev/null')" = own
 docker rm keyed
 docker rmi committed
 
+# A log that exceeds its memory is kept on the disk. If that fails, so does reading the whole log.
+chatter='echo first; head -c 5000000 /dev/zero | tr "\0" x | fold -w 9999; echo; echo last'
+docker run -d --name chatty box sh -c "$chatter"
+docker wait chatty
+docker logs chatty >log
+test "$(head -n 1 log) $(wc -l <log) $(tail -n 1 log)" = 'first 503 last'
+docker run -d --name full box sh -c "mount -o remount,ro /; $chatter"
+docker wait full
+if docker logs full >log 2>error; then exit 1; fi
+grep incomplete error
+test "$(docker logs --tail 1 full)" = last
+docker rm chatty full
+
 # An empty volume gets the image's files even for a reader.
 docker volume create empty
 docker run --rm -v empty:/etc:ro box test -s /etc/passwd

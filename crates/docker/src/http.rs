@@ -33,6 +33,10 @@ const FILE_CHUNK_BYTES: usize = 256 << 10;
 const PYTHON_DELAY: Duration = Duration::from_millis(50);
 /// Time for which input is discarded after the output has ended. Closing a socket with unread input would reset it.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The stream of a frame with an error of the engine.
+const ERROR_STREAM: u8 = 3;
+/// Time in which a client reads the end of a body. An abort discards what has not been written.
+const FLUSH_DELAY: Duration = Duration::from_secs(1);
 
 /// A request, with its parsed query.
 pub(crate) struct Call {
@@ -183,6 +187,18 @@ impl Sink {
         let length = u32::try_from(bytes.len()).expect("a piece of output is small").to_be_bytes();
         let header = [[1 + u8::from(is_stderr), 0, 0, 0], length];
         self.send([if is_terminal { &[] } else { header.as_flattened() }, bytes].concat()).await
+    }
+
+    /// Ends a program's output with an error. Docker's command line shows an error frame; other clients notice the broken body.
+    pub(crate) async fn fail_output(self, is_terminal: bool, error: &Error) {
+        let message = format!("{error}\n");
+        let length = u32::try_from(message.len()).expect("a message is small").to_be_bytes();
+        let header = [[ERROR_STREAM, 0, 0, 0], length];
+        let frame = [if is_terminal { &[] } else { header.as_flattened() }, message.as_bytes()].concat();
+
+        if self.send(frame).await.is_ok() && self.while_open(tokio::time::sleep(FLUSH_DELAY)).await.is_some() {
+            self.abort(error).await;
+        }
     }
 
     /// Sends a whole file.

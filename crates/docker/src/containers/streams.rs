@@ -23,7 +23,7 @@ use crate::times;
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 /// Time without output after the end of a run, after which the guest is taken to have been rolled back to an earlier run.
 const END_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum size of the lines that are held for `tail`. An honest guest keeps less.
+/// Maximum size of the lines that are held for `tail`.
 const TAIL_BYTES_MAX: usize = 128 << 20;
 
 /// The run at whose end a [`Reader`] ends, by its numbers in the record and in the guest. By default it ends at the log's end.
@@ -58,6 +58,10 @@ struct Reader {
     next: u64,
     until: Until,
     is_lossless: bool,
+    /// Whether entries are missing before the next one.
+    has_gap: bool,
+    /// Time of the entry that follows the latest missing ones, or `u64::MAX` if the end is missing.
+    lost_before_ns: Option<u64>,
 }
 
 impl Reader {
@@ -75,7 +79,9 @@ impl Reader {
         };
 
         let local = engine.local(&container.id);
-        Ok(Self { engine: Arc::clone(engine), local, id: container.id.clone(), guest, next, until, is_lossless })
+        let has_gap = from.is_some_and(|from| from < next);
+        let id = container.id.clone();
+        Ok(Self { engine: Arc::clone(engine), local, id, guest, next, until, is_lossless, has_gap, lost_before_ns: None })
     }
 
     async fn reopen(&mut self, until: Until) -> Result<Self> {
@@ -101,18 +107,45 @@ impl Reader {
             match response {
                 Ok(FromAgent::Workload(Report::Output(output))) => {
                     self.next = self.next.saturating_add(1);
+                    if std::mem::take(&mut self.has_gap) {
+                        self.lost_before_ns = Some(output.unix_ns);
+                    }
                     return Some(output);
                 }
-                Ok(FromAgent::Workload(Report::Position(next))) => self.next = next,
+                Ok(FromAgent::Workload(Report::Position(next))) => {
+                    self.has_gap |= next > self.next;
+                    self.next = next;
+                }
                 Ok(_) => return None,
                 Err(_) => match self.reopen(self.until).await {
-                    Ok(reader) => *self = reader,
-                    Err(error) if error.is_gone() || error.status == StatusCode::NOT_FOUND => return None,
+                    Ok(reader) => {
+                        let has_gap = self.has_gap || reader.has_gap;
+                        *self = Self { has_gap, lost_before_ns: self.lost_before_ns, ..reader };
+                    }
+                    Err(error) if error.is_gone() || error.status == StatusCode::NOT_FOUND => {
+                        // A reader that follows a run ends with its machine. Any other one has not reached the log's end.
+                        if self.until == Until::default() {
+                            self.lost_before_ns = Some(u64::MAX);
+                        }
+                        return None;
+                    }
                     Err(_) => tokio::time::sleep(RECONNECT_DELAY).await,
                 },
             }
         }
     }
+
+    /// Returns whether it has missed output that may have been written at this time or later.
+    fn has_lost_since(&self, since_ns: u64) -> bool {
+        self.has_gap || self.lost_before_ns.is_some_and(|before_ns| before_ns >= since_ns)
+    }
+}
+
+fn incomplete_log() -> Error {
+    Error::failed(
+        "the log is incomplete: it has outgrown its limit or the container's disk, or the container's machine has ended; \
+         --tail and --since select the part that is left",
+    )
 }
 
 /// Selects and formats a container's output.
@@ -197,7 +230,13 @@ pub(crate) async fn attach(engine: &Arc<Engine>, given: &str, mut call: Call) ->
             _ = never_started => {}
             () = feeding => {}
         }
+
+        let is_incomplete = reader.has_lost_since(0);
+        drop(reader);
         drop(user);
+        if is_incomplete {
+            sink.fail_output(format.is_terminal, &incomplete_log()).await;
+        }
     });
     Ok(response)
 }
@@ -247,16 +286,23 @@ pub(crate) async fn logs(engine: &Arc<Engine>, given: &str, mut call: Call) -> R
     let (response, sink, _) = call.streams(format.is_terminal);
     tokio::spawn(async move {
         let left = Duration::from_nanos(format.times.end().saturating_sub(times::now()));
+        let is_terminal = format.is_terminal;
         let printing = print_log(reader, format, tail, until, &sink);
         // Following ends at `until`, unless that has passed: the log is then read to its end.
-        sink.while_open(tokio::time::timeout(if left.is_zero() { Duration::MAX } else { left }, printing)).await;
+        let printed = sink.while_open(tokio::time::timeout(if left.is_zero() { Duration::MAX } else { left }, printing)).await;
+
         drop(user);
+        if let Some(Ok(Err(error))) = printed {
+            sink.fail_output(is_terminal, &error).await;
+        }
     });
     Ok(response)
 }
 
 async fn print_log(mut reader: Reader, mut format: Format, tail: Option<usize>, until: Until, sink: &Sink) -> Result<()> {
+    let since_ns = *format.times.start();
     if let Some(count) = tail {
+        let mut is_too_large = false;
         let (mut lines, mut bytes) = (VecDeque::<(bool, Vec<u8>)>::new(), 0);
         while let Some(output) = reader.next().await {
             for (continues, line) in format.lines(&output) {
@@ -266,17 +312,32 @@ async fn print_log(mut reader: Reader, mut format: Format, tail: Option<usize>, 
                     None => lines.push_back((output.is_stderr, line)),
                 }
                 while lines.len() > count || bytes > TAIL_BYTES_MAX {
+                    is_too_large |= lines.len() <= count;
                     bytes -= lines.pop_front().map_or(bytes, |(_, line)| line.len());
                 }
             }
         }
+
+        // Lines that are missing before the wanted ones do not matter.
+        let is_short = lines.len() < count;
         for (is_stderr, line) in lines {
             sink.output(format.is_terminal, is_stderr, &line).await?;
         }
+        if is_short && is_too_large {
+            return Err(Error::unsupported(format!("--tail for more than {} MiB of output", TAIL_BYTES_MAX >> 20)));
+        }
+        if reader.has_lost_since(if is_short { since_ns } else { u64::MAX }) {
+            return Err(incomplete_log());
+        }
+
         if until == Until::default() {
             return Ok(());
         }
-        reader = reader.reopen(until).await?;
+        reader = match reader.reopen(until).await {
+            // The container has ended with the lines above.
+            Err(error) if error.is_gone() || error.status == StatusCode::NOT_FOUND => return Ok(()),
+            reopened => reopened?,
+        };
     }
     while let Some(output) = reader.next().await.filter(|output| output.unix_ns <= *format.times.end()) {
         // Some clients take each frame for a line.
@@ -284,7 +345,7 @@ async fn print_log(mut reader: Reader, mut format: Format, tail: Option<usize>, 
             sink.output(format.is_terminal, output.is_stderr, &line).await?;
         }
     }
-    Ok(())
+    if reader.has_lost_since(since_ns) { Err(incomplete_log()) } else { Ok(()) }
 }
 
 pub(crate) async fn resize(engine: &Engine, given: &str, call: &Call) -> Result<Response> {

@@ -9,6 +9,7 @@
 mod health;
 mod output;
 mod reports;
+mod spill;
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -184,6 +185,7 @@ impl Workload {
         if self.changed.wait_while_for(&mut state, |state| state.status.is_running(), RESET_TIMEOUT).timed_out() {
             return Err(io::Error::other("the container's program does not exit"));
         }
+        state.log.erase()?;
         *state = State::default();
         etc::set_container_hosts(&[])
     }

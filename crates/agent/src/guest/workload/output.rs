@@ -8,22 +8,28 @@ use std::sync::Arc;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd};
 use vsock::VsockStream;
 
+use super::super::log;
 use super::super::streams::wait_for;
+use super::spill::Spill;
 use super::{Workload, unix_ns};
 use crate::protocol::workload::{Output, Report};
 use crate::protocol::{FrameError, FromAgent, send};
 
-/// The log has at most this many bytes, and at most this fraction of the guest's RAM.
+/// The log has at most this many bytes in memory, and at most this fraction of the guest's RAM. Older entries are on the disk.
 const BYTES_MAX: u64 = 16 << 20;
 const RAM_SHARE: u64 = 32;
 /// Memory that an entry takes in addition to its bytes.
 const ENTRY_BYTES: u64 = 64;
+/// Memory of the entries that are moved to the disk at once.
+const BATCH_BYTES: u64 = 256 << 10;
 
 #[derive(Default)]
 pub(super) struct Log {
     entries: VecDeque<Output>,
-    /// Number of the first entry.
+    /// Number of the first entry in memory.
     first: u64,
+    /// The entries before it.
+    spill: Option<Spill>,
     bytes: u64,
     bytes_max: Option<u64>,
     /// The waiting sessions, by their eventfd.
@@ -56,6 +62,15 @@ impl Log {
         self.readers.clear();
     }
 
+    /// Removes the log from the disk.
+    pub(super) fn erase(&mut self) -> io::Result<()> {
+        self.spill.take().map_or(Ok(()), Spill::erase)
+    }
+
+    fn oldest(&self) -> u64 {
+        self.spill.as_ref().and_then(Spill::first).unwrap_or(self.first)
+    }
+
     fn next(&self) -> u64 {
         self.first + self.entries.len() as u64
     }
@@ -68,19 +83,63 @@ impl Log {
         self.bytes > *bytes_max
     }
 
-    fn is_first_held(&self) -> bool {
-        self.readers.values().any(|reader| reader.held.is_some_and(|held| held <= self.first))
+    fn is_held_before(&self, number: u64) -> bool {
+        self.readers.values().any(|reader| reader.held.is_some_and(|held| held < number))
+    }
+
+    /// Returns the number of entries in the next batch for the disk.
+    fn batch_len(&self) -> usize {
+        let mut bytes = 0;
+        for (index, entry) in self.entries.iter().enumerate() {
+            bytes += size_in_memory(entry);
+            if bytes >= BATCH_BYTES {
+                return index + 1;
+            }
+        }
+        self.entries.len()
+    }
+
+    /// Moves the first entries in memory to the disk. If that fails, they and all older ones are lost, which readers notice.
+    fn move_to_disk(&mut self, count: usize) {
+        let batch: Vec<Output> = self.entries.drain(..count).collect();
+        let first = self.first;
+        self.first += count as u64;
+        self.bytes -= batch.iter().map(size_in_memory).sum::<u64>();
+
+        if self.spill.is_none() {
+            self.spill = Spill::create().ok();
+        }
+        if let Some(spill) = &mut self.spill
+            && let Err(error) = spill.push(first, &batch)
+        {
+            log(&format!("cannot write the container's log to the disk: {error}"));
+        }
+    }
+
+    /// Returns an entry that is on the disk with those that follow it in its batch, or none if they cannot be read.
+    fn load(&mut self, number: u64) -> VecDeque<Output> {
+        let Some(spill) = &mut self.spill else { return VecDeque::new() };
+        let entries = spill.read(number).unwrap_or_default();
+        if entries.is_empty() {
+            spill.forget_all();
+        }
+        entries
     }
 }
 
-/// Adds an entry. Blocks while the log is full and a lossless reader needs its first entry.
+fn size_in_memory(entry: &Output) -> u64 {
+    ENTRY_BYTES + entry.bytes.len() as u64
+}
+
+/// Adds an entry. Blocks while the memory is full and a lossless reader needs its first entries, since the disk may be full too.
 pub(super) fn append(workload: &Workload, is_stderr: bool, bytes: &[u8]) {
     let mut state = workload.state.lock();
     while state.log.is_full() {
-        workload.changed.wait_while(&mut state, |state| !state.is_killed && state.log.is_first_held());
-        let Some(dropped) = state.log.entries.pop_front() else { break };
-        state.log.first += 1;
-        state.log.bytes -= ENTRY_BYTES + dropped.bytes.len() as u64;
+        // Only this thread adds and removes entries.
+        let count = state.log.batch_len();
+        let end = state.log.first + count as u64;
+        workload.changed.wait_while(&mut state, |state| !state.is_killed && state.log.is_held_before(end));
+        state.log.move_to_disk(count);
     }
 
     state.log.entries.push_back(Output { is_stderr, unix_ns: unix_ns(), bytes: bytes.to_vec() });
@@ -123,16 +182,31 @@ impl<'a> Reader<'a> {
     ) -> Result<(), FrameError> {
         let mut next = None;
         let mut end = None;
+        // The entries from `next` on that have been read from the disk.
+        let mut loaded = VecDeque::new();
         loop {
             let mut state = self.workload.state.lock();
             if state.status.has_ended(until_run) {
                 end.get_or_insert(state.log.next());
             }
-            let at = next.or(from).unwrap_or(u64::MAX).clamp(state.log.first, state.log.next());
+            let at = next.or(from).unwrap_or(u64::MAX).clamp(state.log.oldest(), state.log.next());
             if is_lossless {
                 self.hold(&mut state.log, at);
             }
-            let entry = usize::try_from(at - state.log.first).ok().and_then(|index| state.log.entries.get(index)).cloned();
+
+            if next != Some(at) {
+                loaded.clear();
+            }
+            if at < state.log.first && loaded.is_empty() {
+                loaded = state.log.load(at);
+                if loaded.is_empty() {
+                    continue;
+                }
+            }
+            let entry = match at.checked_sub(state.log.first) {
+                Some(index) => usize::try_from(index).ok().and_then(|index| state.log.entries.get(index)).cloned(),
+                None => loaded.pop_front(),
+            };
             drop(state);
 
             if next.replace(at) != Some(at) {
