@@ -24,6 +24,9 @@ farfork pause "$web"
 test "$(state web)" = paused
 farfork resume "$web"
 test "$(state web)" = running
+farfork pause "$web"
+docker start web
+test "$(state web) $(docker exec web cat /data/starts)" = 'running start'
 
 # A branch has its own copy of the volume.
 branch=$(farfork branch -q "$web")
@@ -50,13 +53,15 @@ farfork pause "$web"
 docker stop web
 test "$(docker inspect -f '{{.State.Status}} {{.State.ExitCode}}' web)" = 'exited 143'
 
-# A container whose machine has been killed starts again, with its volume.
+# A container whose machine has been killed does not start with the files of its image, but its volume is kept.
 docker start web
 docker exec web sh -c 'echo kept >/data/file'
 farfork rm "$web"
 until state web | grep exited; do sleep 0.1; done
 test "$(docker inspect -f '{{.State.ExitCode}}' web)" = 137
-docker start web
+docker start web 2>&1 | grep 'has lost its files'
+docker rename web lost
+docker run -d --name web --init --volumes-from lost box sleep 999
 test "$(docker exec web cat /data/file)" = kept
 
 # Only one running container writes to a volume, but others can be created and copied from.
@@ -65,7 +70,8 @@ docker start second 2>&1 | grep 'stop the container web'
 docker exec web sync
 test "$(docker cp second:/data/file - | tar -xO)" = kept
 docker cp host second:/data 2>&1 | grep 'another container is writing'
-docker rm -fv second web
+docker rm -f second web
+docker rm -v lost
 
 # Not even the free blocks of a committed image hold a bind mount, of this run or of an earlier one.
 mkdir keys

@@ -167,8 +167,7 @@ async fn register(engine: &Engine, container: &Container, options: &MountOptions
 }
 
 /// Forks a machine for the container, and returns warnings. The machine ends unless [`machine::keep`] follows.
-pub(super) async fn give_machine(engine: &Engine, container: &mut Container, image: &Image) -> Result<Vec<String>> {
-    container.attaches_volumes = true;
+async fn give_machine(engine: &Engine, container: &mut Container, image: &Image) -> Result<Vec<String>> {
     container.machine = fork(engine, container, image).await?;
     if container.volumes().next().is_none() || can_attach(engine, container).await? {
         return Ok(Vec::new());
@@ -176,8 +175,7 @@ pub(super) async fn give_machine(engine: &Engine, container: &mut Container, ima
 
     machine::kill(engine, &container.machine).await?;
     container.attaches_volumes = false;
-    let is_new = container.run.number == 0;
-    let dropped = container.mounts.extract_if(.., |mount| mount.is_anonymous && is_new);
+    let dropped = container.mounts.extract_if(.., |mount| mount.is_anonymous);
     let warn = |mount: Mount| format!("{} is an ordinary directory until the nodes' guest files are updated", mount.target);
     let warnings = dropped.map(warn).collect();
 

@@ -7,13 +7,12 @@ use agent::protocol::workload::{self, Launch, Report, Restart, Start, WorkloadRe
 use agent::protocol::{Exec, FromAgent};
 use hyper::StatusCode;
 
-use super::{binds, create, follower, health, joins, machine, mounts, options, ports, removal, short_run, state};
+use super::{binds, follower, health, joins, machine, mounts, options, ports, removal, short_run, state};
 use crate::container_record::{Container, MountKind, Status, find, no_such, terminal_size};
-use crate::engine::{Engine, LinkState, Local};
+use crate::engine::{Engine, Local};
 use crate::error::{Error, Result};
 use crate::guest::{self, Guest};
 use crate::http::{self, Response};
-use crate::images::record::Image;
 use crate::records::Stored;
 use crate::times;
 
@@ -38,7 +37,14 @@ impl Reconnects {
 }
 
 pub(crate) async fn start(engine: &Arc<Engine>, given: &str) -> Result<Response> {
-    let id = follower::find_for_run(engine, given).await?.id;
+    let found = follower::find_for_run(engine, given).await?;
+    if found.status == Status::Paused && found.is_saved {
+        // A node that has preserved the machine through its restart may not have resumed it yet.
+        machine::wake(engine, &found).await?;
+        follower::find_current(engine, &found.id).await?;
+    }
+
+    let id = found.id;
     let local = engine.local(&id);
     let lock = local.lock.lock().await;
     let stored = find(engine, &id).await?;
@@ -83,11 +89,14 @@ pub(crate) async fn start(engine: &Arc<Engine>, given: &str) -> Result<Response>
     Err(error)
 }
 
-async fn run(engine: &Arc<Engine>, mut stored: Stored<Container>, local: &Local) -> Result<()> {
+async fn run(engine: &Arc<Engine>, stored: Stored<Container>, local: &Local) -> Result<()> {
     let mut guest = match machine::connect(engine, &stored).await {
         Err(error) if error.is_gone() => {
-            stored = replace_machine(engine, stored, local).await?;
-            machine::connect(engine, &stored).await?
+            return Err(Error::conflict(format!(
+                "container {} has lost its files, because its machine has ended. Its volumes are kept: remove it and create it \
+                 again, as `docker compose up --force-recreate` does. Cause: {error}",
+                stored.name
+            )));
         }
         connected => connected?,
     };
@@ -163,43 +172,6 @@ async fn run(engine: &Arc<Engine>, mut stored: Stored<Container>, local: &Local)
     *local.listeners.lock() = listeners;
     follower::follow_started(engine, record, guest);
     Ok(())
-}
-
-/// Forks a new machine for a container whose machine has been killed or lost.
-async fn replace_machine(engine: &Engine, stored: Stored<Container>, local: &Local) -> Result<Stored<Container>> {
-    let missing =
-        || Error::failed(format!("the machine of container {} has ended, and its image has been removed", stored.name));
-    let image = engine.records.get::<Image>(&stored.image_id).await?.ok_or_else(missing)?;
-    let mut new = stored.value.clone();
-    for warning in create::give_machine(engine, &mut new, &image).await? {
-        engine.warn(&new.name, warning);
-    }
-
-    let machine = new.machine.clone();
-    let replace = |record: &mut Container| {
-        if record.machine != stored.machine {
-            return false;
-        }
-        record.machine.clone_from(&machine);
-        record.mounts.clone_from(&new.mounts);
-        record.attaches_volumes = new.attaches_volumes;
-        record.address = None;
-        record.is_saved = false;
-        true
-    };
-    let record = engine.records.update(&stored.id, replace).await?.ok_or_else(|| no_such(&stored.id))?;
-    if record.machine != machine {
-        // Another socket was faster.
-        machine::kill(engine, &machine).await?;
-        return Ok(record);
-    }
-
-    machine::keep(engine, &record).await?;
-    binds::forget(local);
-    local.link.send_modify(|link| link.state = LinkState::Absent);
-    engine
-        .warn(&record.name, "its machine had ended, so it starts with its image's files and its volumes, and without its log");
-    Ok(record)
 }
 
 fn launch_of(container: &Container, hosts: Vec<String>) -> Launch {

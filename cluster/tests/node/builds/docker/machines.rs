@@ -66,6 +66,7 @@ fn real_containers_and_images_survive_a_restart_and_a_restore() {
     let script =
         format!("docker run --name counter -v data:/data box sh -c '{count}'; docker run -d --name web box sleep 999 >&2");
     assert_eq!(stage.sh(0, &script), "one 1 1\n");
+    stage.sh(0, "docker exec web sh -c 'echo draft >/note'");
     assert_eq!(stage.machines(), [1, 1]);
 
     stage.cluster.signal(0, Signal::TERM);
@@ -73,7 +74,8 @@ fn real_containers_and_images_survive_a_restart_and_a_restore() {
     stage.cluster.start(0);
     eventually("the node registers", || stage.cluster.node(0).log().contains("registered incarnation"));
     stage.cluster.wait_for_nodes(1, 1);
-    assert_eq!(stage.sh(0, "docker start -a counter; docker start web; docker rm -f web"), "one 2 2\nweb\nweb\n");
+    let script = "docker start web; docker exec web cat /note; docker start -a counter; docker rm -f web";
+    assert_eq!(stage.sh(0, script), "web\ndraft\none 2 2\nweb\n");
 
     let place = stage.images.work.path().join("backup").to_str().unwrap().to_owned();
     let passphrase = stage.cluster.passphrase_file().to_str().unwrap().to_owned();
