@@ -3,7 +3,10 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use agent::protocol::Exec;
+use agent::build::START_FILE;
+use agent::client::files::file_request;
+use agent::protocol::{Exec, LONG_MAX};
+use agent::sandbox::FileOperation;
 use api::ErrorCode;
 use api::client::Parsed;
 use api::wire::{Egress, ForkAnswer, ForkRequest, ForkSource, KillRequest, LifetimeRequest, Terms};
@@ -108,15 +111,27 @@ impl super::Arguments {
     }
 }
 
+/// A new machine.
+struct Started {
+    answer: Parsed<ForkAnswer>,
+    /// The command of its container image, if the template should be running that.
+    command: Vec<String>,
+}
+
 pub(crate) async fn run(arguments: super::Arguments, context: &Context) -> Result<ExitCode, CliError> {
     let exec = program_of(&arguments)?;
-    let answer = start(&arguments, exec.is_some(), context).await?;
+    let Started { answer, command } = start(&arguments, exec.is_some(), context).await?;
     let child = answer.value.children.first().ok_or_else(|| usage("the node has started no machine", "retry"))?;
     child.warnings.iter().for_each(|warning| stderr_line!("warning: {}", printable(warning)));
     let (id, is_removed) = (child.id, arguments.one.rm);
     let running = async {
-        let Some(exec) = exec else { return Ok(ExitCode::SUCCESS) };
         let id = id.to_string();
+        let exec = match exec {
+            Some(exec) => exec,
+            None if command.is_empty() || !is_idle(&id, context).await? => return Ok(ExitCode::SUCCESS),
+            // The build could not start the command, and may have come from the cache. Another attempt gives the cause.
+            None => Exec { arguments: command, is_detached: true, ..Exec::default() },
+        };
         exec::execute(&id, exec, guest::connect(&id, context).await?.has_image_defaults().await?, context).await
     };
     let outcome = tokio::select! {
@@ -173,7 +188,7 @@ fn program_of(arguments: &super::Arguments) -> Result<Option<Exec>, CliError> {
 }
 
 /// Forks the template of the given name, or else the container image.
-async fn start(arguments: &super::Arguments, has_program: bool, context: &Context) -> Result<Parsed<ForkAnswer>, CliError> {
+async fn start(arguments: &super::Arguments, has_program: bool, context: &Context) -> Result<Started, CliError> {
     let source = match (&arguments.source, &arguments.template) {
         (Some(source), None) | (None, Some(source)) => source,
         _ => return Err(usage("two templates are given", "give only one")),
@@ -194,22 +209,22 @@ fn is_built_in(template: &str) -> bool {
     api::rules::BUILT_IN_TEMPLATES.contains(&template)
 }
 
-async fn fork(
-    source: &str,
-    arguments: &super::Arguments,
-    has_program: bool,
-    context: &Context,
-) -> Result<Parsed<ForkAnswer>, CliError> {
+async fn fork(source: &str, arguments: &super::Arguments, has_program: bool, context: &Context) -> Result<Started, CliError> {
     let name = arguments.name.as_deref().map(new_machine).transpose();
     let name = name.map_err(|why| usage(&format!("invalid --name: {why}"), "choose another name"))?;
     let sizes = Sizes { memory_bytes: arguments.ram, vcpus: arguments.vcpus, disk_bytes: arguments.disk };
+    let mut command = Vec::new();
     let template = match builds::request_for(source, sizes).await? {
         None => source.to_owned(),
         Some(mut request) => {
             // The program replaces the image's command.
             request.start.no_command = has_program && builds::is_image(source);
             let verbosity = if arguments.quiet { Verbosity::Quiet } else { Verbosity::Spinner };
-            builds::run(&context.client, &request, None, verbosity).await?.template
+            let built = builds::run(&context.client, &request, None, verbosity).await?;
+            if let Some(config) = built.config.filter(|_| !has_program && builds::is_image(source)) {
+                command = serde_json::from_value::<dockerfile::Config>(config).unwrap_or_default().command();
+            }
+            built.template
         }
     };
     let mut terms = Terms {
@@ -238,7 +253,26 @@ async fn fork(
             "warning: programs that the template had already started do not see --env; name the program to start it anew"
         );
     }
-    Ok(answer)
+    Ok(Started { answer, command })
+}
+
+/// Returns whether a machine's template has recorded that it does not run its image's command.
+async fn is_idle(id: &str, context: &Context) -> Result<bool, CliError> {
+    let mut agent = guest::connect(id, context).await?;
+    match agent.round_trip(&file_request("0", START_FILE, FileOperation::Read)).await {
+        // A full disk has no such record.
+        Err(guest::GuestError::Failed(_)) => return Ok(false),
+        opened => opened?,
+    };
+
+    let mut bytes = Vec::new();
+    while let Some(piece) = agent.receiver.next_piece().await? {
+        if bytes.len() >= LONG_MAX {
+            return Err(guest::GuestError::Unexpected.into());
+        }
+        bytes.extend(piece);
+    }
+    Ok(serde_json::from_slice::<serde_json::Value>(&bytes).is_ok_and(|record| record["program"].is_null()))
 }
 
 async fn renew(id: MachineId, context: &Context) -> ! {

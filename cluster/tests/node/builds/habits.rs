@@ -42,6 +42,14 @@ fn real_container_image_is_run_built_on_and_named_as_in_docker() {
     let mixed = node.cli(&["run", "--rm", "-n", "2", &image, "true"]);
     assert!(mixed.code == Some(125) && mixed.err.contains("is for a job"), "{mixed:?}");
 
+    // The second time, the template comes from the cache.
+    let broken = images.push("broken", "one", json!({"Cmd": ["/no/such/server"]}));
+    for _ in 0..2 {
+        let said = node.cli(&["run", "-d", "--ram", "128MiB", &broken]);
+        assert!(said.code == Some(127) && said.out.is_empty() && said.err.contains("/no/such/server"), "{said:?}");
+    }
+    assert!(node.machines().is_empty());
+
     run(&["run", "--name", "a", "--ram", "128MiB", "-e", "A=b", "-d", &image, "sleep", "999"]);
     let id = run(&["branch", "a", "-q", "--name", "b", "-e", "C=d"]);
     assert_eq!(run(&["exec", "b", "sh", "-c", "echo $A $C"]), "b d\n");
