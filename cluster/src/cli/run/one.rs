@@ -197,6 +197,12 @@ async fn start(arguments: &super::Arguments, has_program: bool, context: &Contex
         match fork(source, arguments, has_program, context).await {
             // A built-in template that cannot be built has its own message.
             Err(CliError::Client(error)) if error.body().is_one_of(&[ErrorCode::UnknownTemplate]) && !is_built_in(source) => {
+                // Anyone can register a tenant's name at a public registry, and would get the machine's variables and volumes.
+                if source.contains('/') {
+                    let remedy =
+                        format!("`farfork template ls` lists templates; for the container image, write {SCHEME}{source}");
+                    return Err(usage(&format!("there is no template {source}"), &remedy));
+                }
                 stderr_line!("there is no template {source}; using the container image {SCHEME}{source}");
             }
             forked => return forked,

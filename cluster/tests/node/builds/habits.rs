@@ -41,6 +41,8 @@ fn real_container_image_is_run_built_on_and_named_as_in_docker() {
     assert!(node.machines().is_empty());
     let mixed = node.cli(&["run", "--rm", "-n", "2", &image, "true"]);
     assert!(mixed.code == Some(125) && mixed.err.contains("is for a job"), "{mixed:?}");
+    let missing = node.cli(&["run", "--rm", "team-7/grader", "true"]);
+    assert!(missing.code == Some(125) && missing.err.contains("write docker://team-7/grader"), "{missing:?}");
 
     // The second time, the template comes from the cache.
     let broken = images.push("broken", "one", json!({"Cmd": ["/no/such/server"]}));
