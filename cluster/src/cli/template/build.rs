@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use api::ErrorCode;
 use api::client::{ClientError, Parsed};
-use api::rules::{IMAGE_DISK_BYTES, IMAGE_MEMORY_BYTES};
+use api::rules::{BUILT_IN_TEMPLATES, IMAGE_DISK_BYTES, IMAGE_MEMORY_BYTES};
 use api::wire::{
     BuildRequest, BuildSource, BuildStart, ClusterBuildRequest, DeriveRequest, GuestImage, GuestProgram, ModelChoice, Template,
 };
@@ -57,8 +57,8 @@ pub(super) struct Arguments {
 
 /// Build a template from a Dockerfile
 ///
-/// The cluster builds it, with a cache of steps, and replaces an earlier build of the same name. `farfork template build` also
-/// builds from container images, other templates and root file systems.
+/// The cluster builds it, with a cache of steps, and with --tag replaces an earlier build of that name. `farfork template build`
+/// also builds from container images, other templates and root file systems.
 #[derive(Debug, Args)]
 #[command(
     mut_arg("build_context", |context| context.required(true).help("Directory with the files that the Dockerfile copies")),
@@ -69,7 +69,7 @@ Examples:
   farfork build -t app -f docker/Dockerfile --target test --ram 2GiB ."
 )]
 pub struct DockerfileArguments {
-    /// Name of the template [default: the name of the context directory, in lower case]
+    /// Name of the template [default: the name of the context directory, in lower case, unless a template has it]
     #[arg(short, long, value_name = "NAME", value_parser = tag)]
     tag: Option<String>,
     #[command(flatten)]
@@ -95,9 +95,28 @@ impl Arguments {
 
 impl DockerfileArguments {
     pub(in crate::cli) async fn run(self, context: &Context) -> Result<ExitCode, CliError> {
-        let name = self.tag.map_or_else(|| self.build.dockerfile.name_of_context(), Ok)?;
+        let name = match self.tag {
+            Some(name) => name,
+            None => unused(self.build.dockerfile.name_of_context()?, context).await?,
+        };
         Build { name, ..self.build }.run(context).await.map(|()| ExitCode::SUCCESS)
     }
+}
+
+/// Returns a default name unless a template has it, which may be that of another project with a directory of the same name.
+async fn unused(name: String, context: &Context) -> Result<String, CliError> {
+    let is_taken = match context.client.template(&name).await {
+        Ok(_) => true,
+        Err(error) if error.body().is_one_of(&[ErrorCode::UnknownTemplate]) => BUILT_IN_TEMPLATES.contains(&name.as_str()),
+        Err(error) => return Err(error.into()),
+    };
+    if is_taken {
+        return Err(CliError::Usage {
+            message: format!("the template {name}, which has the name of the context directory, already exists"),
+            remedy: format!("replace it with -t {name}, or choose another name with -t"),
+        });
+    }
+    Ok(name)
 }
 
 #[derive(Debug, Args)]

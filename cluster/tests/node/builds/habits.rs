@@ -76,6 +76,10 @@ fn real_container_image_is_run_built_on_and_named_as_in_docker() {
 
     fs::write(work.path().join("Dockerfile"), format!("FROM {image}\nCOPY note /\n")).unwrap();
     run(&["build", "-t", "app:latest", "--ram", "128MiB", "."]);
+    fs::create_dir(work.path().join("app")).unwrap();
+    fs::write(work.path().join("app/Dockerfile"), format!("FROM {image}\n")).unwrap();
+    let namesake = node.cli(&["build", "--ram", "128MiB", work.path().join("app").to_str().unwrap()]);
+    assert!(namesake.code == Some(2) && namesake.err.contains("-t app"), "{namesake:?}");
     assert_eq!(run(&["run", "--rm", "app", "cat", "/note"]), "text");
     assert_eq!([completions(&node, &["exec", "a"]), completions(&node, &["fork", "a"])], ["a\n", "a\napp\n"]);
 }
