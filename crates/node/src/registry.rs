@@ -34,7 +34,7 @@ use super::lifecycle::{InvalidTransition, Step, transition};
 use super::published::Published;
 pub use accounts::{Metered, Totals, visible_labels};
 use api::ShortId;
-pub use entries::{Exit, Image, Machine, Origin};
+pub use entries::{Exit, Image, Machine, Origin, Start};
 pub use guard::MachineGuard;
 pub(crate) use series::Series;
 

@@ -125,6 +125,9 @@ pub struct Record {
     pub secret: Secret,
     /// Time of the fork, in milliseconds since the Unix epoch.
     pub created_unix_ms: u64,
+    /// Time from the start of the fork until the machine was ready, in microseconds. Older versions did not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ready_us: Option<u64>,
     /// Time at which the machine's lifetime expires, in milliseconds since the Unix epoch.
     pub ends_unix_ms: Option<u64>,
     /// Limit on the machine's private memory in bytes.

@@ -61,6 +61,7 @@ pub fn machine(
         settled_percent: if ended.is_some() { None } else { settled_percent(machine.image) },
         ended,
         created_unix_ms: unix_ms(machine.created),
+        ready_us: machine.ready_us(),
         first_us: microseconds(machine.forked.times.first),
         stages_us: machine.forked.stages_us(),
         had_shell: machine.forked.times.had_shell,

@@ -51,6 +51,10 @@ pub struct Machine {
     pub ended: Option<EndedBecause>,
     /// Time at which the machine was forked, in milliseconds since 1970.
     pub created_unix_ms: u64,
+    /// Time from the start of the fork until the machine was ready, in microseconds, if that is known. Unlike `first_us` and
+    /// `ready`, it stays the same after a move, a resume, a rollback or an adoption.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ready_us: Option<u64>,
     /// Time from the start of the fork until the machine's first VM exit, in microseconds. See `stages_us.first_exit_seen`.
     pub first_us: u64,
     /// Breakdown of `first_us` by stage.

@@ -170,6 +170,13 @@ pub struct PausedMachine {
     pub labels: BTreeMap<String, String>,
     /// Time at which the machine was forked, in milliseconds since 1970.
     pub created_unix_ms: u64,
+    /// Time from the start of the fork until the machine was ready, in microseconds, if that is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ready_us: Option<u64>,
+    /// ID of the machine that this one was branched from, or whose snapshot it was forked from.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, format = "uuid")]
+    pub parent: Option<MachineId>,
     /// IDs of the nodes that store a copy.
     #[schema(value_type = Vec<String>)]
     pub copies: Vec<NodeId>,

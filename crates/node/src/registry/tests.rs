@@ -18,6 +18,7 @@ fn machine(id: MachineId) -> Machine {
         image: ImageId::from_uuid(Uuid::nil()),
         tenant: Tenant::default_tenant(),
         parent: None,
+        start: Start::Fork,
         created: identity::clock::wall(),
         limit_bytes: None,
         forked_ram_bytes: None,

@@ -20,7 +20,7 @@ use crate::guest::identity::{self, Subject};
 use crate::history::{Ancestor, Merged, difference, origin, sum, union, with_event, with_merge};
 use crate::lifecycle::{Step, transition};
 use crate::published::{Ports, Published};
-use crate::registry::{Machine, MachineGuard, Origin};
+use crate::registry::{Machine, MachineGuard, Origin, Start};
 use crate::settings::{MachineSettings, Record, lifetime};
 
 /// A machine that takes over the ID of another.
@@ -259,6 +259,7 @@ impl Service {
             machine.name.clone_from(&old.name);
             machine.offline_egress.clone_from(&old.offline_egress);
             machine.created = UNIX_EPOCH + Duration::from_millis(old.created_unix_ms);
+            machine.start = Start::Later { fork_ready_us: old.ready_us };
             (machine.ends, machine.is_due) = (ends, false);
             machine.state_at_branch.take_if(|state| origin(&history) != Some(Ancestor::State(*state)));
             (machine.history, machine.recorded_traffic) = (Arc::new(history), recorded);
