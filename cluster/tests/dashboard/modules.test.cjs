@@ -87,6 +87,35 @@ test("Ctrl+C interrupts only while no text is selected", async () => {
   assert.equal(await typed(), "\x03");
 });
 
+for (const [layout, key] of Object.entries({ "Caps Lock": "C", "a Cyrillic layout": "\u0441" })) {
+  test(`Ctrl+C copies or interrupts with ${layout}`, async () => {
+    const pressKey = () =>
+      page.getByLabel("Terminal input").dispatchEvent("keydown", { key, code: "KeyC", keyCode: 67, ctrlKey: true });
+    await openEmulator();
+    await showOutput("text", "text");
+    await page.evaluate(() => window.terminal.selectAll());
+    await pressKey();
+    assert.equal(await typed(), "");
+
+    await page.evaluate(() => window.terminal.clearSelection());
+    await pressKey();
+    assert.equal(await typed(), "\x03");
+  });
+}
+
+test("after a copy, the terminal takes an interrupt, a paste and keys", async () => {
+  await openEmulator();
+  await showOutput("word", "word");
+  await page.locator(".xterm-screen").dblclick({ position: { x: 10, y: 8 } });
+  for (const key of ["Control+c", "Control+c", "Control+Shift+V", "x"]) await page.keyboard.press(key);
+  assert.equal(await typed(), "\x03wordx");
+});
+
+test("a carriage return replaces its line in a program's output", async () => {
+  const shown = await page.evaluate(async () => (await import("./format.js")).plain("10%\r50%\r100%\r\nnext\r\nlast\r"));
+  assert.equal(shown, "100%\nnext\nlast");
+});
+
 test("a terminal that shrinks while hidden follows its output when shown again", async () => {
   await openEmulator();
   await showOutput(`${"line\r\n".repeat(200)}before`, "before");

@@ -10,7 +10,7 @@ const { createInterface } = require("node:readline");
 const { promisify } = require("node:util");
 const { chromium } = require("playwright-core");
 
-const { FARFORK, NODE_URL, SCREENSHOTS } = process.env;
+const { FARFORK, FARFORK_SOCKET, NODE_URL, SCREENSHOTS } = process.env;
 const DESKTOP = { width: 1280, height: 760 };
 const PHONE = { width: 360, height: 740 };
 const FLAGS = [
@@ -32,12 +32,15 @@ const cliJson = async (...words) => JSON.parse(await cli("--output=json", ...wor
 /** Runs `fork` or `branch`, and returns the IDs of the children. */
 const children = async (...words) => (await cliJson(...words)).children.map((child) => child.id);
 
-/** Starts Chromium and `farfork dashboard`. */
-async function start() {
+/** Runs a script in a machine. */
+const sh = (machine, script) => cli("exec", machine, "--", "sh", "-c", script);
+
+/** Starts Chromium, and `farfork dashboard` for the node at a socket. */
+async function start(socket = FARFORK_SOCKET) {
   // The full browser would also draw a window with toolbars for each test.
   const executablePath = execFileSync("sh", ["-c", "command -v chromium-headless-shell"], { encoding: "utf8" }).trim();
   const browser = await chromium.launch({ executablePath, args: FLAGS, chromiumSandbox: process.getuid() !== 0 });
-  const proxy = spawn(FARFORK, ["dashboard", "--no-open"], { stdio: ["ignore", "pipe", "inherit"] });
+  const proxy = spawn(FARFORK, ["dashboard", "--no-open", `--socket=${socket}`], { stdio: ["ignore", "pipe", "inherit"] });
   const [proxyUrl] = await once(createInterface(proxy.stdout), "line");
 
   /** Opens the dashboard: through the proxy, or with a token at node-1. The test fails if the page breaks a rule. */
@@ -70,6 +73,9 @@ async function signIn(page, token) {
 
 /** Waits for the first element that matches a selector and has a text. */
 const see = (page, selector, hasText) => page.locator(selector, { hasText }).first().waitFor();
+
+/** Clicks a button. */
+const press = (page, name) => page.getByRole("button", { name, exact: true }).click();
 
 /** Pastes text into the terminal. */
 function paste(page, text) {
@@ -108,4 +114,4 @@ async function checkLooks(page, name) {
   assert.equal(backgrounds.size, 2);
 }
 
-module.exports = { checkLooks, children, cli, cliJson, paste, rowOf, see, signIn, start };
+module.exports = { PHONE, checkLooks, children, cli, cliJson, paste, press, rowOf, see, sh, signIn, start };

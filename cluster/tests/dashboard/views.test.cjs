@@ -5,15 +5,13 @@ const { execFileSync } = require("node:child_process");
 const { once } = require("node:events");
 const { createServer } = require("node:http");
 const { after, before, test } = require("node:test");
-const { checkLooks, children, cli, cliJson, paste, rowOf, see, signIn, start } = require("./support.cjs");
+const { checkLooks, children, cli, cliJson, paste, press, rowOf, see, sh, signIn, start } = require("./support.cjs");
 
 const MARKUP = "<img src=x onerror=alert(1)>";
 
 let stage, parent, branch, admin;
 
-const sh = (machine, script) => cli("exec", machine, "--", "sh", "-c", script);
 const addUser = (name, ...flags) => cli("user", "add", name, ...flags);
-const press = (page, name) => page.getByRole("button", { name, exact: true }).click();
 const assertNoMarkup = async (page) => assert.equal(await page.locator("main img").count(), 0);
 
 before(async () => {

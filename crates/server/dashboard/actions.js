@@ -22,7 +22,7 @@ export function machineActions(cluster, id, signal) {
     draw();
     try {
       // Closing the panel must not cancel the action.
-      await json(path, cluster.signal, method === "POST" ? {} : undefined, method);
+      await json(path, cluster.signal, { method, body: method === "POST" ? {} : undefined });
     } catch (error) {
       notice.replaceChildren(failure(error));
     }

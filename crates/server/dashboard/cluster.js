@@ -1,6 +1,6 @@
 // The page's copy of the cluster: lists of nodes and machines, which the event stream keeps current.
 
-import { ApiError, json, lines, poll } from "./api.js";
+import { ApiError, TIMEOUT_MS, json, lines, ping, poll } from "./api.js";
 import { h } from "./dom.js";
 import { message, short } from "./format.js";
 import { isDiffReader } from "./lineage.js";
@@ -10,11 +10,12 @@ import { link } from "./widgets.js";
 const ENDED_MAX = 30_000;
 const ACTIVITY_MAX = 12;
 const NODE_COLOURS = 8;
+const PING_INTERVAL_MS = 3000;
 
 /**
  * @typedef {object} Machine
  * @property {string} id
- * @property {"running" | "paused" | "ended"} state
+ * @property {"running" | "paused" | "ended" | "unknown"} state It is unknown while no list can confirm the last one.
  * @property {string} tenant
  * @property {Wire.Labels} labels
  * @property {number} createdMs
@@ -26,7 +27,8 @@ const NODE_COLOURS = 8;
  * @property {string} [currentImage] Differs from `image` after a move, resume or rollback.
  * @property {string} [origin] Key of the image with which its history begins.
  * @property {string} [job]
- * @property {number} [readyUs]
+ * @property {number} [readyUs] Time that its fork took.
+ * @property {string} [reason] Reason of its end.
  */
 
 /**
@@ -53,7 +55,10 @@ export class Cluster extends EventTarget {
   isLoaded = false;
   isLive = false;
   isStandalone = false;
+  /** While the page's own node does not respond, the time of its last response. @type {number | null} */
+  silentSinceMs = null;
 
+  #heardMs = Date.now();
   #position = "";
   #isStale = true;
   #nextLoadMs = 0;
@@ -75,18 +80,42 @@ export class Cluster extends EventTarget {
     this.who = who;
     this.signal = signal;
     this.#nodeIds.add(who.node);
-    this.poll(signal, () => this.#follow());
-    this.poll(signal, async () => {
+    this.poll(signal, () => this.#ping());
+    this.#pollAs("events", () => this.#follow());
+    this.#pollAs("machines", async () => {
       if (this.#position && this.#isStale && performance.now() >= this.#nextLoadMs) await this.#loadMachines();
+      return 100;
+    });
+    this.poll(signal, async () => {
       const hasNewNode = this.#nodeIds.size > this.nodes.length;
       if (hasNewNode || performance.now() - this.#nodesLoadedMs > 30_000) await this.loadNodes();
       return 100;
     });
   }
 
-  /** Polls, and lists a failure among the problems while it lasts. @param {AbortSignal} signal @param {() => Promise<number>} work */
-  poll(signal, work) {
-    poll(signal, work, (error) => this.#report(work, error));
+  /**
+   * Polls, and lists a failure among the problems while it lasts.
+   * @param {AbortSignal} signal @param {() => Promise<number>} work
+   * @param {Element} [shown] Shows the result, and is marked as stale while `work` fails or is late.
+   */
+  poll(signal, work, shown) {
+    const timed = async () => {
+      const timer = setTimeout(() => signal.aborted || shown?.classList.add("stale"), TIMEOUT_MS);
+      try {
+        return await work();
+      } finally {
+        clearTimeout(timer);
+      }
+    };
+    poll(signal, timed, (error) => {
+      shown?.classList.toggle("stale", !!error);
+      this.#report(work, error);
+    });
+  }
+
+  /** Whether the data may have changed without the page's knowledge. */
+  get isOutdated() {
+    return this.silentSinceMs !== null || (this.isLoaded && !this.isLive) || this.problems.has("machines");
   }
 
   /** Calls `draw` now and after each change. @param {AbortSignal} signal @param {() => void} draw */
@@ -140,7 +169,9 @@ export class Cluster extends EventTarget {
 
   /** @param {string} id */
   machineLink(id) {
-    return link("machines", id, this.machines.get(id)?.name);
+    // No node remembers a machine that was killed while it was paused.
+    const isForgotten = this.#ended === "loaded" && !this.machines.has(id);
+    return isForgotten ? h("span", "mono", `${short(id)} (ended)`) : link("machines", id, this.machines.get(id)?.name);
   }
 
   /** Returns whether a tenant is the user's. That of an admin of all tenants is the default one. @param {string} tenant */
@@ -177,6 +208,27 @@ export class Cluster extends EventTarget {
     return (this.#loadingNodes ??= this.#loadNodes().finally(() => (this.#loadingNodes = null)));
   }
 
+  /** @param {string} source Key of its failure in `problems`. @param {() => Promise<number>} work */
+  #pollAs(source, work) {
+    poll(this.signal, work, (error) => this.#report(source, error));
+  }
+
+  /** The event stream is as quiet when the node hangs as when nothing happens, so only a request can tell them apart. */
+  async #ping() {
+    const wasSilent = this.silentSinceMs !== null;
+    const responds = await ping(this.signal);
+    if (responds) this.#heardMs = Date.now();
+    this.silentSinceMs = responds ? null : this.#heardMs;
+
+    if (responds && wasSilent) {
+      this.#isStale = true;
+      this.#nodesLoadedMs = -Infinity;
+      dispatchEvent(new Event("reconnected"));
+    }
+    if (responds === wasSilent) this.#changed();
+    return PING_INTERVAL_MS;
+  }
+
   async #loadNodes() {
     /** @type {Wire.Cluster | null} */
     let cluster = null;
@@ -189,7 +241,7 @@ export class Cluster extends EventTarget {
       if (node.member?.life === "lost") return { ...node, error: "The node does not respond." };
       try {
         /** @type {Wire.NodeFacts} */
-        const facts = await json(`nodes/${id}`, this.signal);
+        const facts = await json(`nodes/${id}`, this.signal, { timeoutMs: TIMEOUT_MS });
         return { ...node, facts, previous: node.facts, error: undefined };
       } catch (error) {
         if (!(error instanceof ApiError) || error.status === 0) throw error;
@@ -230,6 +282,7 @@ export class Cluster extends EventTarget {
           }
         }
         this.isLive = true;
+        this.problems.delete("events");
         this.#changed();
       }
     } catch (error) {
@@ -245,7 +298,7 @@ export class Cluster extends EventTarget {
 
   /** @param {Wire.Event} event */
   #receive(event) {
-    if (event.type === "events.missed" || event.type === "node.up") this.#isStale = true;
+    if (RELOAD_AFTER.has(event.type)) this.#isStale = true;
     if (event.type.startsWith("node.")) this.#nodesLoadedMs = -Infinity;
     if (event.node && event.type.startsWith("node.")) {
       this.#nodeIds.add(event.node);
@@ -265,32 +318,43 @@ export class Cluster extends EventTarget {
   }
 
   /** @param {Wire.Event} event */
-  #apply({ type, machine: id, name, tenant = "", labels = {}, unix_ms: createdMs, node, parent, job, ready_us: readyUs }) {
+  #apply({ type, machine: id, name, tenant = "", labels = {}, unix_ms: createdMs, ready_us: readyUs, ...event }) {
     const state = STATE_AFTER.get(type);
     if (!id || !state) return;
     const known = this.machines.get(id);
-    // Only the list has a machine's image and template.
+
+    // Only the list has a machine's image and template, which also tell a branch from the fork of a snapshot.
     if (state === "running" && (!known?.image || type !== "machine.started")) this.#isStale = true;
+    if (state === "ended" && event.parent && !known?.image && this.#ended === "loaded") {
+      this.#ended = "wanted";
+      this.#isStale = true;
+    }
+
+    // A paused machine is on no node. Its event names the node that has handled the request.
+    const isNowhere = state === "paused" || (state === "ended" && known && !known.node);
+    const node = isNowhere ? undefined : event.node;
+    const { parent, job, reason } = event;
     const fork = type === "machine.started" && { readyUs };
-    this.#add({ id, tenant, labels, createdMs, parent, job, ...known, ...fork, name: name ?? known?.name, state, node });
+    this.#add({ id, tenant, labels, createdMs, parent, job, ...known, ...fork, name: name ?? known?.name, state, node, reason });
   }
 
   async #loadMachines() {
     const withEnded = this.#ended === "wanted";
     [this.#isStale, this.#overlap] = [false, []];
     try {
-      /** @type {Wire.Machines} */
-      const { machines, unheard = [] } = await json(`machines?state=${withEnded ? "all" : "running"}`, this.signal);
-      /** @type {Wire.Paused | null} */
-      const paused = await this.ofCluster("paused");
-      this.#replace(machines, paused?.machines ?? [], unheard);
+      /** @type {Promise<Wire.Machines>} */
+      const listing = json(`machines?state=${withEnded ? "all" : "running"}`, this.signal);
+      const [listed, paused] = await Promise.all([listing, this.#loadPaused()]);
+      const { machines, unheard = [] } = listed;
+      this.#replace(listed, paused);
       this.#overlap.forEach((event) => this.#apply(event));
       if (withEnded) this.#ended = "loaded";
-      this.#isStale ||= unheard.length > 0 || this.#ended === "wanted";
+      this.#isStale ||= unheard.length > 0 || !paused || this.#ended === "wanted";
+
       const names = unheard.map((id) => this.nodeName(id)).join(", ");
       this.#report("unheard", names && `No response from ${names}; its machines may be missing or out of date`);
       // A long list is expensive for the nodes, so it is read less often.
-      this.#nextLoadMs = performance.now() + (names ? 5000 : 1000) + 2 * machines.length;
+      this.#nextLoadMs = performance.now() + (names || !paused ? 5000 : 1000) + 2 * machines.length;
       this.isLoaded = true;
       this.#changed();
     } catch (error) {
@@ -301,13 +365,31 @@ export class Cluster extends EventTarget {
     }
   }
 
-  /** @param {Wire.Machine[]} listed @param {Wire.Paused["machines"]} paused @param {string[]} unheard */
-  #replace(listed, paused, unheard) {
-    for (const machine of this.machines.values()) if (!unheard.includes(machine.node ?? "")) machine.state = "ended";
+  /** Returns the paused machines, or `null` if they are not known: unlike the others, they cannot be listed without a quorum. */
+  async #loadPaused() {
+    try {
+      /** @type {Wire.Paused | null} */
+      const paused = await this.ofCluster("paused", { timeoutMs: 2 * TIMEOUT_MS });
+      this.#report("paused", null);
+      return paused?.machines ?? [];
+    } catch (error) {
+      if (!(error instanceof ApiError) || error.status < 500) throw error;
+      this.#report("paused", `Cannot list the paused machines: ${error.message}`);
+      return null;
+    }
+  }
+
+  /** @param {Wire.Machines} listed @param {Wire.PausedMachine[] | null} paused */
+  #replace({ machines: listed, unheard = [], saved = [] }, paused) {
+    for (const machine of this.machines.values()) {
+      const mayExist = !paused || unheard.includes(machine.node ?? "") || saved.includes(machine.id);
+      if (machine.state !== "ended") machine.state = mayExist ? "unknown" : "ended";
+    }
+
     // A machine that has moved is also listed as ended by its previous node, so the running entry must come last.
     const add = (/** @type {Wire.Machine} */ machine) => {
       const known = this.machines.get(machine.id);
-      // A move, resume or rollback gives a machine a new image and new times. The first ones describe its fork.
+      // A move, resume or rollback gives a machine a new image. The first one is that of its fork.
       const currentImage = this.imageKey(machine.tenant, machine.image_digest ?? machine.image);
       const fork = known?.image
         ? known
@@ -315,18 +397,18 @@ export class Cluster extends EventTarget {
             image: currentImage,
             parent: known?.parent ?? machine.parent ?? undefined,
             createdMs: machine.created_unix_ms,
-            readyUs: machine.ready?.after_us ?? machine.first_us,
           };
-      const { id, name, state, tenant, labels = {}, task, node = this.who.node } = machine;
+      const { id, name, state, tenant, labels = {}, task, node = this.who.node, ready_us: readyUs, ended } = machine;
       const origin = machine.origin_digest && this.imageKey(tenant, machine.origin_digest);
       const template = templateOf(machine);
-      this.#add({ ...fork, id, name, template, state, tenant, labels, node, currentImage, origin, job: task?.job });
+      const fields = { id, name, template, state, tenant, labels, node, currentImage, origin, readyUs };
+      this.#add({ ...fork, ...fields, job: task?.job, reason: ended?.reason });
     };
     listed.filter((machine) => machine.state === "ended").forEach(add);
-    for (const machine of paused) {
-      const { id, name, tenant, labels, created_unix_ms: createdMs } = machine;
+    for (const machine of paused ?? []) {
+      const { id, name, tenant, labels, parent, created_unix_ms: createdMs, ready_us: readyUs } = machine;
       const origin = machine.origin_digest && this.imageKey(tenant, machine.origin_digest);
-      const fields = { id, name, template: templateOf(machine), tenant, labels, createdMs, origin };
+      const fields = { id, name, template: templateOf(machine), tenant, labels, parent, createdMs, readyUs, origin };
       this.#add({ ...this.machines.get(id), ...fields, state: "paused", node: undefined });
     }
     listed.filter((machine) => machine.state === "running").forEach(add);
@@ -348,10 +430,13 @@ export class Cluster extends EventTarget {
     this.machines.set(machine.id, machine);
   }
 
-  /** Requests a route that only a cluster has. @template T @param {string} path @returns {Promise<T | null>} */
-  async ofCluster(path) {
+  /**
+   * Requests a route that only a cluster has.
+   * @template T @param {string} path @param {import("./api.js").Options} [options] @returns {Promise<T | null>}
+   */
+  async ofCluster(path, options) {
     try {
-      return this.isStandalone ? null : await json(path, this.signal);
+      return this.isStandalone ? null : await json(path, this.signal, options);
     } catch (error) {
       if (!(error instanceof ApiError) || error.code !== "NO_CLUSTER") throw error;
       this.isStandalone = true;
@@ -380,6 +465,9 @@ const STATE_AFTER = new Map([
   ["machine.paused", "paused"],
   ["machine.ended", "ended"],
 ]);
+
+/** Events after which only the list has the state of the machines. */
+const RELOAD_AFTER = new Set(["events.missed", "node.up", "node.suspect", "node.lost", "machine.unnamed", "machine.superseded"]);
 
 /** @param {Host} node */
 const nameOf = (node) => node.member?.name ?? node.facts?.name ?? undefined;

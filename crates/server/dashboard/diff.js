@@ -2,7 +2,7 @@
 
 import { json } from "./api.js";
 import { button, h, render } from "./dom.js";
-import { bytes, count, number } from "./format.js";
+import { bytes, clock, count, number } from "./format.js";
 import { effectsTable } from "./history.js";
 import { badge, empty, failure } from "./widgets.js";
 
@@ -15,14 +15,18 @@ const EXPANDED_LINES = 200;
 export function diffTab(root, _cluster, id, signal) {
   const path = h("input", { placeholder: "All paths", "aria-label": "Path", pattern: "/.*", title: "An absolute path" });
   const [form, body] = [h("form", "toolbar", path, h("button", "", "Compare")), h("div", "stack")];
-  let isBusy = false;
+  let latest = new AbortController();
   const compare = async () => {
-    if (isBusy) return;
-    isBusy = true;
+    latest.abort();
+    latest = new AbortController();
+    const current = AbortSignal.any([signal, latest.signal]);
+
+    const paths = path.value ? [path.value] : [];
+    const scope = `${path.value && `under ${path.value} `}between the machine's fork and ${clock(Date.now())}`;
     body.replaceChildren(empty("Comparing…"));
     try {
       /** @type {Wire.Diff} */
-      const { changes, effects, incomplete = {} } = await json("diffs", signal, { new: id, patch: true, paths: path.value ? [path.value] : [] });
+      const { changes, effects, incomplete = {} } = await json("diffs", current, { body: { new: id, patch: true, paths } });
       const cut = changes.length > CHANGES_MAX ? ` The first ${CHANGES_MAX} are shown; enter a path to see others.` : "";
       const listed = new Set(changes.map((change) => change.path));
       const missing = Object.entries(incomplete).filter(([other]) => !listed.has(other));
@@ -31,22 +35,21 @@ export function diffTab(root, _cluster, id, signal) {
       body.replaceChildren();
       render(
         body,
-        h("p", "muted", `${count(changes.length, "change")} since the machine was forked.${cut}`),
+        h("p", "muted", `${count(changes.length, "change")} ${scope}.${cut}`),
         missing.map(([other, cause]) => h("p", "notice warn", `${other} is not compared: ${cause}.`)),
         changes.slice(0, CHANGES_MAX).map((change) => changeItem(change, isExpanded(change))),
         effectsTable(effects),
       );
     } catch (error) {
-      body.replaceChildren(failure(error), button("Try again", compare));
+      if (!current.aborted) body.replaceChildren(failure(error), button("Try again", compare));
     }
-    isBusy = false;
   };
   form.onsubmit = (event) => {
     event.preventDefault();
     compare();
   };
   root.append(form, body);
-  compare();
+  return compare;
 }
 
 /** @param {Wire.Change} change @param {boolean} isExpanded */

@@ -16,6 +16,9 @@ const REPEATS_MAX = 1000;
 
 const OSC_HYPERLINK = 8;
 
+/** Unlike `key`, `keyCode` is the same with Caps Lock and with a layout that is not Latin. xterm.js uses it too. */
+const KEY_CODE_C = 67;
+
 const THEME = {
   foreground: "#d5d9e2",
   background: "#0b0d12",
@@ -82,6 +85,8 @@ export class Emulator extends Terminal {
 
     this.open(container);
     this.#filterPastes();
+    // A selection that stayed would keep Ctrl+C from interrupting.
+    container.oncopy = () => this.clearSelection();
     this.#scrollByTouch();
     this.#followContainerSize();
   }
@@ -146,8 +151,8 @@ export class Emulator extends Terminal {
   }
 
   /** Whether the key moves the focus out of the terminal, or copies the selection. @param {KeyboardEvent} event */
-  #isBrowserKey({ key, ctrlKey, shiftKey }) {
-    return (shiftKey && key === "Tab") || (ctrlKey && key === "c" && this.hasSelection());
+  #isBrowserKey({ key, keyCode, ctrlKey, shiftKey }) {
+    return (shiftKey && key === "Tab") || (ctrlKey && keyCode === KEY_CODE_C && this.hasSelection());
   }
 
   /** Removes control characters from pasted text, so that it cannot end a bracketed paste. */

@@ -32,6 +32,9 @@ export function duration(ms) {
 /** @param {number} unixMs */
 export const ago = (unixMs) => `${duration(Date.now() - unixMs)} ago`.replaceAll(" ", "\u00a0");
 
+/** @param {number} unixMs */
+export const clock = (unixMs) => new Date(unixMs).toLocaleTimeString();
+
 /** Shortens an ID to its end and a digest to its start, as the command line does. @param {string} id */
 export const short = (id) => (id.length === 64 ? id.slice(0, 8) : id.slice(-8));
 
@@ -44,6 +47,9 @@ export function message(error) {
   return text.charAt(0).toUpperCase() + text.slice(1);
 }
 
-/** Removes colour and cursor sequences from a program's output. @param {string} output */
-// eslint-disable-next-line no-control-regex
-export const plain = (output) => output.replace(/\x1b\[[0-?]*[ -/]*[@-~]|\r/g, "");
+/** Removes colour and cursor sequences from a program's output, and overwritten lines. @param {string} output */
+export function plain(output) {
+  // eslint-disable-next-line no-control-regex
+  const lines = output.replace(/\x1b\[[0-?]*[ -/]*[@-~]/g, "").split("\n");
+  return lines.map((line) => line.split("\r").findLast(Boolean) ?? "").join("\n");
+}

@@ -1,14 +1,19 @@
 // The tab of a machine's history: its events, checkpoints, connections and claims.
 
-import { json } from "./api.js";
+import { ApiError, json } from "./api.js";
 import { h, render } from "./dom.js";
 import { ago, bytes, short } from "./format.js";
 import { isGenerated, isInternal, readableName } from "./names.js";
 import { failure, link, table } from "./widgets.js";
 
+const INTERVAL_MS = 3000;
+
 /** @type {import("./machine.js").Tab} */
 export function historyTab(root, cluster, id, signal) {
-  return async () => {
+  let nextLoadMs = 0;
+  const load = async () => {
+    if (root.hidden || performance.now() < nextLoadMs) return 200;
+
     try {
       /** @type {Wire.History} */
       const { events, checkpoints, effects, claims } = await json(`histories/${id}`, signal);
@@ -41,9 +46,14 @@ export function historyTab(root, cluster, id, signal) {
           ),
       );
     } catch (error) {
+      if (!(error instanceof ApiError) || ![400, 404].includes(error.status)) throw error;
       render(root, failure(error));
     }
+
+    nextLoadMs = performance.now() + INTERVAL_MS;
+    return 200;
   };
+  cluster.poll(signal, load, root);
 }
 
 /** @param {Wire.Effect[]} effects */

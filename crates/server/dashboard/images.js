@@ -21,7 +21,7 @@ export function imagesView(root, cluster, signal) {
     unused.label,
     h("div", "master", list, maps),
   );
-  cluster.poll(signal, () => cluster.loadNodes());
+  cluster.poll(signal, () => cluster.loadNodes(), list);
 
   return (selected, signal) => {
     /** Maps of the selected image, by node. @type {Map<string, Wire.Extents>} */
@@ -46,7 +46,7 @@ export function imagesView(root, cluster, signal) {
       if (!isRevealed) list.querySelector("[aria-current]")?.scrollIntoView({ block: "nearest" });
       isRevealed ||= !!image;
       const absent = selected
-        ? empty("No node has this image in memory.")
+        ? empty("No node that responds has this image in memory.")
         : empty("No images are in use.", "farfork fork TEMPLATE");
       render(
         maps,
@@ -57,7 +57,7 @@ export function imagesView(root, cluster, signal) {
     });
     redraw = draw;
     cluster.watch(signal, draw);
-    cluster.poll(signal, async () => {
+    const loadExtents = async () => {
       const copies = current().image?.copies ?? new Map();
       const isCurrent = (/** @type {string} */ node) =>
         copies.get(node).settled_percent === 100 && extents.get(node)?.groups.every((percent) => percent === 100);
@@ -77,7 +77,8 @@ export function imagesView(root, cluster, signal) {
       );
       if (wanted.length) draw();
       return Math.max(200, 600 * wanted.length);
-    });
+    };
+    cluster.poll(signal, loadExtents, maps);
   };
 }
 
@@ -148,7 +149,9 @@ function choice({ id, name, running, copies }, isSelected) {
 
 /** @param {Cluster} cluster @param {string} node @param {Wire.Image} [copy] @param {Wire.Extents} [extents] */
 function nodeMap(cluster, node, copy, extents) {
-  if (!copy) return card([cluster.nodeTag(node), badge("not in memory")]);
+  const isSilent = cluster.nodes.some(({ id, error }) => id === node && error);
+  if (!copy) return card([cluster.nodeTag(node), isSilent ? badge("no response", "warn") : badge("not in memory")]);
+
   const { groups = [], residency } = extents ?? {};
   const percent = residency?.settled_percent ?? copy.settled_percent ?? 100;
   const state = residency?.failed

@@ -27,16 +27,17 @@ export function jobsView(root, cluster, signal) {
     list.hidden = !jobs.length;
     render(
       list,
-      jobs.slice(0, LISTED_MAX).map((job) => choice(job, job.id === selected)),
+      jobs.slice(0, LISTED_MAX).map((job) => choice(job, job.id.endsWith(selected))),
       jobs.length > LISTED_MAX && empty(`and ${number(jobs.length - LISTED_MAX)} older jobs`),
     );
     if (!selected) render(body, h("div", "card", empty("There are no jobs.", "farfork run TEMPLATE -n 10 -- COMMAND")));
   };
-  cluster.poll(signal, async () => {
+  const loadJobs = async () => {
     jobs = /** @type {{jobs: Wire.Job[]}} */ (await json("jobs", signal)).jobs.reverse();
     drawList();
     return 3000 + jobs.length;
-  });
+  };
+  cluster.poll(signal, loadJobs, list);
 
   return (id, signal) => {
     selected = id;
@@ -54,7 +55,7 @@ export function jobsView(root, cluster, signal) {
       [from, page] = [to, undefined];
       draw();
     };
-    cluster.poll(signal, async () => {
+    const loadJob = async () => {
       if (!selected) return 100;
       if (!details?.job.is_ended && performance.now() - loadedMs > 2000) {
         try {
@@ -77,7 +78,8 @@ export function jobsView(root, cluster, signal) {
         draw();
       }
       return 100;
-    });
+    };
+    cluster.poll(signal, loadJob, body);
   };
 }
 
@@ -98,14 +100,15 @@ async function findFailed(job, from, failed, signal) {
 }
 
 /** @param {Wire.Job} job */
-function state({ is_ended, counts }) {
+function state({ is_ended, counts, cancelled }) {
   if (!is_ended) return badge(counts.placed ? "running" : "waiting", "info");
+  if (cancelled) return badge("cancelled");
   return counts.failed ? badge(`${number(counts.failed)} failed`, "bad") : badge("succeeded", "good");
 }
 
 /** @param {Wire.Job} job */
-function progress({ counts, tasks }) {
-  const parts = Object.entries({ good: counts.succeeded, bad: counts.failed, info: counts.placed });
+function progress({ counts, tasks, cancelled = 0 }) {
+  const parts = Object.entries({ good: counts.succeeded, bad: counts.failed - cancelled, info: counts.placed });
   return h(
     "div",
     "bar",
@@ -128,6 +131,7 @@ function choice(job, isSelected) {
 /** @param {import("./cluster.js").Cluster} cluster @param {Wire.JobDetails} details */
 function summary(cluster, { job, nodes, why_waiting }) {
   const { succeeded, failed, placed, waiting } = job.counts;
+  const { cancelled = 0 } = job;
   const rows = nodes.map((of) => [cluster.nodeTag(of.node), ...[of.placed, of.succeeded, of.failed].map(number)]);
   return card(
     [h("span", "", job.name ?? short(job.id)), state(job)],
@@ -136,7 +140,8 @@ function summary(cluster, { job, nodes, why_waiting }) {
     facts(
       {
         Succeeded: number(succeeded),
-        Failed: number(failed),
+        Failed: number(failed - cancelled),
+        Cancelled: cancelled > 0 && number(cancelled),
         Running: number(placed),
         Waiting: number(waiting),
         Time: duration(job.for_ms),
@@ -151,10 +156,12 @@ function summary(cluster, { job, nodes, why_waiting }) {
 }
 
 /** @param {Wire.JobDetails} details @param {Page | undefined} page @param {number} from @param {(from: number) => void} turn */
-function failedTasks({ reasons }, page, from, turn) {
+function failedTasks({ job, reasons }, page, from, turn) {
   const next = page?.next;
+  const kind = !job.cancelled ? "Failed" : job.cancelled < job.counts.failed ? "Failed and cancelled" : "Cancelled";
+  const badges = Object.entries(reasons).map(([reason, tasks]) => badge(`${reason} × ${number(tasks)}`));
   return card(
-    [h("span", "", "Failed tasks"), ...Object.entries(reasons).map(([reason, tasks]) => badge(`${reason} × ${number(tasks)}`))],
+    [h("span", "", `${kind} tasks`), ...badges],
     h(
       "div",
       "stack",
@@ -180,7 +187,7 @@ function failedTask(task, index) {
       "summary",
       "summary",
       h("strong", "", `Task ${task.task}`),
-      badge(task.reason ?? `exit ${task.status}`, "bad"),
+      badge(task.reason ?? `exit ${task.status}`, task.reason === "KILLED" ? "" : "bad"),
       h("span", "muted grow clip", (stderr.trim() || task.detail)?.split("\n").at(-1)),
       h("span", "muted", [task.run?.node, task.run?.done_us && micros(task.run.done_us)].filter(Boolean).join(" · ")),
     ),

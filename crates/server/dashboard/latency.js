@@ -2,7 +2,7 @@
 
 import { h, oncePerFrame, render } from "./dom.js";
 import { count, micros, number } from "./format.js";
-import { isDiffReader } from "./lineage.js";
+import { isBranch, isDiffReader } from "./lineage.js";
 import { card, empty, facts, heading } from "./widgets.js";
 
 /** Buckets in each factor of ten. */
@@ -37,14 +37,14 @@ export function latencyView(root, cluster, signal) {
           card(
             "Forks of templates and images",
             histogram(
-              times((machine) => !machine.parent),
+              times((machine) => !isBranch(machine, cluster.machines)),
               decades,
             ),
           ),
           card(
             "Branches of running machines",
             histogram(
-              times((machine) => machine.parent),
+              times((machine) => isBranch(machine, cluster.machines)),
               decades,
             ),
           ),

@@ -13,6 +13,7 @@
  * @property {number} depth 0 for a group.
  * @property {number} position Index among the parent's children.
  * @property {number} matches Number of wanted machines in this subtree.
+ * @property {boolean} isFirst Whether this subtree comes before its siblings.
  */
 
 /**
@@ -20,8 +21,9 @@
  * @param {Map<string, Machine>} machines
  * @param {(machine: Machine) => boolean} isWanted
  * @param {(machine: Machine) => string | undefined} [templateOf]
+ * @param {string[]} [firstNames] The machines with these names come as early as their ancestors allow.
  */
-export function buildTree(machines, isWanted, templateOf = (machine) => machine.template) {
+export function buildTree(machines, isWanted, templateOf = (machine) => machine.template, firstNames = []) {
   /** @type {Map<string, Row>} */
   const rows = new Map();
   /** @type {Row[]} */
@@ -29,7 +31,7 @@ export function buildTree(machines, isWanted, templateOf = (machine) => machine.
   const path = new Set();
   const create = (/** @type {string} */ key) => {
     /** @type {Row} */
-    const row = { key, machine: machines.get(key), children: [], depth: 0, position: 0, matches: 0 };
+    const row = { key, machine: machines.get(key), children: [], depth: 0, position: 0, matches: 0, isFirst: false };
     rows.set(key, row);
     return row;
   };
@@ -54,10 +56,16 @@ export function buildTree(machines, isWanted, templateOf = (machine) => machine.
       row = row.parent;
     }
   }
-  groups.sort((a, b) => a.group?.tenant?.localeCompare(b.group?.tenant ?? "") ?? 0);
+
+  for (const named of rows.values()) {
+    if (!firstNames.includes(named.machine?.name ?? "")) continue;
+    for (let row = /** @type {Row | undefined} */ (named); row; row = row.parent) row.isFirst = true;
+  }
+
+  groups.sort(compareRows);
   const all = [...groups];
   for (const row of all) {
-    row.children.sort((a, b) => (a.machine?.createdMs ?? 0) - (b.machine?.createdMs ?? 0) || (a.key < b.key ? -1 : 1));
+    row.children.sort(compareRows);
     row.children.forEach((child, position) => all.push(Object.assign(child, { position, depth: row.depth + 1 })));
   }
   for (const row of all.reverse()) if (row.parent) row.parent.matches += row.matches;
@@ -74,8 +82,26 @@ export function visibleRows(groups, collapsed) {
   return rows;
 }
 
+/**
+ * Returns whether a machine continues its parent's history. The fork of a snapshot has a parent too, but begins its own.
+ * @param {Machine} machine @param {Map<string, Machine>} machines
+ */
+export function isBranch({ parent, origin, image }, machines) {
+  if (!parent) return false;
+
+  const parentOrigin = machines.get(parent)?.origin;
+  return !origin || (parentOrigin ? origin === parentOrigin : origin !== image);
+}
+
 /** Returns whether a node has forked the machine only to read its files. @param {Machine} machine */
 export const isDiffReader = (machine) => "farfork.diff" in machine.labels;
+
+/** Orders siblings: groups by tenant, and machines by age. @param {Row} a @param {Row} b */
+function compareRows(a, b) {
+  if (a.isFirst !== b.isFirst) return a.isFirst ? -1 : 1;
+  if (a.group) return a.group.tenant?.localeCompare(b.group?.tenant ?? "") ?? 0;
+  return (a.machine?.createdMs ?? 0) - (b.machine?.createdMs ?? 0) || (a.key < b.key ? -1 : 1);
+}
 
 /** @param {Machine} machine @param {string | undefined} template @returns {Group} */
 function groupOf(machine, template) {

@@ -53,7 +53,7 @@ export function machinePanel(root, cluster, id, signal) {
     render(
       title,
       h("span", name ? "name" : "mono", name ?? short(id)),
-      state && badge(state, state === "running" ? "good" : ""),
+      state && badge(state, state === "running" ? "good" : state === "unknown" ? "warn" : ""),
       node && cluster.nodeTag(node),
     );
   });
@@ -65,28 +65,41 @@ function detailsTab(root, cluster, id, signal) {
   /** @type {string | undefined} */
   let shownState;
   let nextLoadMs = 0;
-  cluster.poll(signal, async () => {
+  const load = async () => {
     const known = cluster.machines.get(id);
     if (root.hidden || (known?.state === shownState && performance.now() < nextLoadMs)) return 200;
+
     if (known?.state === "paused") {
-      render(
-        root,
-        facts({ ID: h("span", "mono", id), ...origins(cluster, known), Forked: ago(known.createdMs) }),
-        empty("The machine is paused, and uses no memory."),
-      );
-      shownState = known.state;
-      nextLoadMs = 0;
-      return 500;
+      render(root, summary(cluster, known), empty("The machine is paused, and uses no memory."));
+    } else {
+      try {
+        render(root, details(cluster, await json(`machines/${id}`, signal)));
+      } catch (error) {
+        if (!(error instanceof ApiError) || ![400, 404].includes(error.status)) throw error;
+        // No node has the details of a machine that has ended while it was paused, or with its node.
+        render(root, known?.state === "ended" ? summary(cluster, known) : failure(error));
+      }
     }
-    try {
-      render(root, details(cluster, await json(`machines/${id}`, signal)));
-    } catch (error) {
-      if (!(error instanceof ApiError) || ![400, 404].includes(error.status)) throw error;
-      render(root, failure(error));
-    }
+
     shownState = known?.state;
-    nextLoadMs = performance.now() + 3000;
+    nextLoadMs = performance.now() + (shownState === "paused" ? 500 : 3000);
     return 200;
+  };
+  cluster.poll(signal, load, root);
+}
+
+/**
+ * Lists the facts that need no request.
+ * @param {import("./cluster.js").Cluster} cluster @param {import("./cluster.js").Machine} machine
+ */
+function summary(cluster, machine) {
+  return facts({
+    ID: h("span", "mono", machine.id),
+    State: machine.state,
+    Ended: machine.state === "ended" && machine.reason,
+    ...origins(cluster, machine),
+    Forked: ago(machine.createdMs),
+    "Ready in": machine.readyUs !== undefined && micros(machine.readyUs),
   });
 }
 
@@ -122,7 +135,7 @@ function details(cluster, { machine, usage, residency, console }) {
         volumes.map(({ name, path, mode = "rw" }) => h("div", "", `${name} at `, h("code", "", path), ` (${mode})`)),
       Task: task && [`${task.task} of job `, link("jobs", task.job)],
       Forked: ago(machine.created_unix_ms),
-      "Ready in": micros(ready?.after_us ?? machine.first_us),
+      "Ready in": machine.ready_us !== undefined && micros(machine.ready_us),
       "Lifetime left": !ended && machine.ends_unix_ms !== undefined && duration(machine.ends_unix_ms - Date.now()),
       "Host name": ready?.hostname,
       Address: ready?.address,

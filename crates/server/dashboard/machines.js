@@ -1,11 +1,16 @@
 // The view of the tree of forks, beside the selected machine.
 
+import { json } from "./api.js";
 import { h, oncePerFrame, render } from "./dom.js";
 import { count, duration, micros, short } from "./format.js";
 import { buildTree } from "./lineage.js";
 import { machinePanel } from "./machine.js";
 import { Tree } from "./tree.js";
-import { badge, checkbox, empty, heading, labelChips } from "./widgets.js";
+import { badge, checkbox, empty, failure, heading, labelChips } from "./widgets.js";
+
+/** A shorter word would match most IDs by chance. */
+const ID_DIGITS_MIN = 4;
+const FULL_ID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/;
 
 /** @type {import("./main.js").View} */
 export function machinesView(root, cluster, signal) {
@@ -19,7 +24,8 @@ export function machinesView(root, cluster, signal) {
     cells: machine
       ? [
           machine.name ? h("span", { class: "name clip", title: machine.name }, machine.name) : h("span", "mono", short(key)),
-          h("span", "labels", machine.state !== "running" && badge(machine.state), labelChips(machine.labels).slice(0, 8)),
+          machine.state !== "running" && badge(machine.state, machine.state === "unknown" ? "warn" : ""),
+          h("span", "labels", labelChips(machine.labels).slice(0, 8)),
           h("span", "host", machine.node && cluster.nodeName(machine.node)),
           h("span", "figure", machine.readyUs !== undefined && micros(machine.readyUs)),
           h("span", "figure age", duration(Date.now() - machine.createdMs)),
@@ -34,7 +40,6 @@ export function machinesView(root, cluster, signal) {
   /** @param {import("./cluster.js").Machine} machine */
   const searchText = (machine) =>
     [
-      machine.id,
       machine.name,
       machine.node && cluster.nodeName(machine.node),
       machine.state,
@@ -50,9 +55,9 @@ export function machinesView(root, cluster, signal) {
     const isWanted = (/** @type {import("./cluster.js").Machine} */ machine) => {
       if (machine.state === "ended" && !ended.input.checked) return false;
       const text = words.length ? searchText(machine) : "";
-      return words.every((word) => text.includes(word));
+      return words.every((word) => text.includes(word) || (word.length >= ID_DIGITS_MIN && machine.id.includes(word)));
     };
-    const groups = buildTree(cluster.machines, isWanted, templateOf);
+    const groups = buildTree(cluster.machines, isWanted, templateOf, words);
     showsTenants = groups.some(({ group }) => group && !cluster.isOwn(group.tenant));
     tree.update(groups);
     if (toReveal && tree.reveal(toReveal)) toReveal = "";
@@ -73,7 +78,10 @@ export function machinesView(root, cluster, signal) {
   const tree = new Tree(describe, (id) => (location.hash = `#/machines/${id}`));
   const [total, placeholder, side] = [h("span"), h("div"), h("section", { class: "card panel", "aria-label": "Machine" })];
   const search = h("input", { type: "search", placeholder: "Name, ID, node or label", "aria-label": "Filter" });
-  search.oninput = draw;
+  search.oninput = () => {
+    tree.resetForFilter(search.value.trim() !== "");
+    draw();
+  };
   const ended = checkbox("Show ended", () => {
     cluster.wantEnded();
     draw();
@@ -96,12 +104,29 @@ export function machinesView(root, cluster, signal) {
     tree.selected = toReveal = id;
     side.hidden = !id;
     side.replaceChildren();
-    if (id) machinePanel(side, cluster, id, signal);
+    if (FULL_ID.test(id)) machinePanel(side, cluster, id, signal);
+    else if (id) resolve(side, id, signal);
     // On a narrow screen, the panel replaces the list.
     if (!list.offsetParent || (id && wasInPanel)) side.querySelector("h2")?.focus();
     else if (wasInPanel) tree.element.focus();
     draw();
   };
+}
+
+/**
+ * Replaces a name or a short ID in the address by the full ID.
+ * @param {HTMLElement} panel @param {string} given @param {AbortSignal} signal
+ */
+async function resolve(panel, given, signal) {
+  panel.append(empty("Loading…"));
+  try {
+    // Unlike a machine's details, its history is also found while it is paused.
+    const { id } = /** @type {Wire.History} */ (await json(`histories/${given}`, signal));
+    location.replace(`#/machines/${id}`);
+  } catch (error) {
+    const close = h("a", { href: "#/machines", class: "button" }, "Close");
+    if (!signal.aborted) render(panel, h("div", "title", failure(error), close));
+  }
 }
 
 /** @param {import("./lineage.js").Group} group */

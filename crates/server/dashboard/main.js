@@ -1,8 +1,9 @@
 // Sign-in, the header, and navigation between the views.
 
-import { ApiError, hasToken, json, setToken } from "./api.js";
+import { ApiError, TIMEOUT_MS, hasToken, json, setToken } from "./api.js";
 import { Cluster } from "./cluster.js";
 import { button, h, oncePerFrame, render } from "./dom.js";
+import { clock } from "./format.js";
 import { imagesView } from "./images.js";
 import { jobsView } from "./jobs.js";
 import { latencyView } from "./latency.js";
@@ -28,7 +29,7 @@ const VIEWS = {
   latency: latencyView,
 };
 /** Any site can link to a route, so a route only selects what is shown, and an ID cannot change the path of a request. */
-const ROUTE = /^#\/(nodes|machines|templates|volumes|images|jobs|latency)(?:\/([0-9a-f-]+(?:@[\w.-]+)?))?$/;
+const ROUTE = /^#\/(nodes|machines|templates|volumes|images|jobs|latency)(?:\/([0-9a-z][\w.-]*(?:[@/][\w.-]+)?))?$/;
 
 const [main, nav, session, problems] = ["main", "nav", "#session", "#problems"].map(
   (selector) => /** @type {HTMLElement} */ (document.querySelector(selector)),
@@ -36,7 +37,7 @@ const [main, nav, session, problems] = ["main", "nav", "#session", "#problems"].
 
 async function connect() {
   try {
-    start(await json("whoami"));
+    start(await json("whoami", undefined, { timeoutMs: 2 * TIMEOUT_MS }));
   } catch (error) {
     if (error instanceof ApiError && error.status === 401) signIn(hasToken() ? "The token is not valid." : "");
     else
@@ -89,6 +90,7 @@ function start(who) {
   const signOut = (/** @type {string} */ reason) => {
     controller.abort();
     nav.hidden = true;
+    main.classList.remove("stale");
     [session, problems].forEach((element) => element.replaceChildren());
     signIn(reason);
   };
@@ -101,18 +103,31 @@ function start(who) {
       if (signal.aborted) return;
       render(
         session,
-        h("span", `node ${cluster.isLive ? "good" : "warn"}`, cluster.isLive ? "Live" : "Connecting"),
+        connectionState(cluster),
         h("span", "who muted", `${who.who} · ${who.tenant ?? "all tenants"}`),
         hasToken() && button("Sign out", () => signOut("")),
       );
-      render(
-        problems,
-        [...new Set(cluster.problems.values())].map((text) => h("p", "notice warn", text)),
-      );
+      render(problems, notices(cluster));
+      main.classList.toggle("stale", cluster.isOutdated);
     }),
   );
   nav.hidden = false;
   route(cluster, signal);
+}
+
+/** @param {Cluster} cluster */
+function connectionState({ silentSinceMs, isLive }) {
+  if (silentSinceMs !== null) return h("span", "node bad", "Disconnected");
+  return isLive ? h("span", "node good", "Live") : h("span", "node warn", "Connecting");
+}
+
+/** While the page's node is silent, that is the cause of all other problems. @param {Cluster} cluster */
+function notices(cluster) {
+  if (cluster.silentSinceMs === null) return [...new Set(cluster.problems.values())].map((text) => h("p", "notice warn", text));
+
+  const node = cluster.nodeName(cluster.who.node);
+  const time = clock(cluster.silentSinceMs);
+  return h("p", "notice bad", `No response from ${node} since ${time}. Everything below is out of date.`);
 }
 
 /** @param {Cluster} cluster @param {AbortSignal} signal */
@@ -135,7 +150,7 @@ function route(cluster, signal) {
       main.replaceChildren(root);
       select = VIEWS[name](root, cluster, AbortSignal.any([signal, view.signal]));
     }
-    if (select) select(id, AbortSignal.any([signal, item.signal]));
+    if (select) select(id.replace("/", "%2F"), AbortSignal.any([signal, item.signal]));
     // The link that was followed may be gone.
     if (document.activeElement === document.body) main.querySelector("h1")?.focus();
   };

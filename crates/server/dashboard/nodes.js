@@ -9,58 +9,47 @@ import { badge, card, empty, facts, heading, link, meter } from "./widgets.js";
 
 /** @type {import("./main.js").View} */
 export function nodesView(root, cluster, signal) {
-  /** @type {Wire.Quota[]} */
-  let quotas = [];
-  const body = h("div", "stack");
-  const draw = oncePerFrame(() =>
-    render(
-      body,
-      totals(cluster),
-      h(
-        "div",
-        "grid",
-        cluster.nodes.map((node) => nodeCard(cluster, node)),
-      ),
-      h(
-        "div",
-        "grid halves",
-        card("Recent events", activity(cluster)),
-        card(
-          "Quotas",
-          quotas.length
-            ? quotas.map(quota)
-            : empty(cluster.isStandalone ? "Quotas need a cluster." : "No tenant holds resources."),
-        ),
-      ),
-    ),
-  );
+  const overview = h("div", "stack");
+  const events = h("div");
+  const quotas = h("div", "stack");
+  const draw = oncePerFrame(() => {
+    const cards = cluster.nodes.map((node) => nodeCard(cluster, node));
+    render(overview, totals(cluster), h("div", "grid", cards));
+    render(events, activity(cluster));
+  });
   root.append(
     heading(
       "Nodes",
       cluster.who.tenant !== null && "The nodes that your tenant is known to use. Their load includes other tenants.",
     ),
-    body,
+    overview,
+    h("div", "grid halves", card("Recent events", events), card("Quotas", quotas)),
   );
+
   cluster.watch(signal, draw);
-  cluster.poll(signal, () => cluster.loadNodes());
-  cluster.poll(signal, async () => {
-    quotas = /** @type {{tenants: Wire.Quota[]} | null} */ (await cluster.ofCluster("quotas"))?.tenants ?? [];
-    draw();
+  cluster.poll(signal, () => cluster.loadNodes(), overview);
+  const loadQuotas = async () => {
+    const tenants = /** @type {{tenants: Wire.Quota[]} | null} */ (await cluster.ofCluster("quotas"))?.tenants ?? [];
+    const hint = cluster.isStandalone ? "Quotas need a cluster." : "No tenant holds resources.";
+    render(quotas, tenants.length ? tenants.map(quota) : empty(hint));
     return 10_000;
-  });
+  };
+  cluster.poll(signal, loadQuotas, quotas);
 }
 
 /** @param {Cluster} cluster */
-function totals({ machines, nodes, isLoaded }) {
-  const states = { running: 0, paused: 0, ended: 0 };
+function totals({ machines, nodes, isLoaded, silentSinceMs, problems }) {
+  const states = { running: 0, paused: 0, ended: 0, unknown: 0 };
   for (const machine of machines.values()) states[machine.state]++;
   const up = nodes.filter((node) => !node.error && (node.member?.life ?? "up") === "up");
+  const isConnected = silentSinceMs === null;
   return facts(
     {
-      "Nodes up": nodes.length ? `${up.length} of ${nodes.length}` : "–",
-      "Running machines": isLoaded ? number(states.running) : "–",
-      "Paused machines": isLoaded ? number(states.paused) : "–",
-      "Forks per second": up.reduce((sum, node) => sum + rate(node, "forks"), 0).toFixed(1),
+      "Nodes up": isConnected && nodes.length ? `${up.length} of ${nodes.length}` : "–",
+      "Running machines": isConnected && isLoaded ? number(states.running) : "–",
+      "Paused machines": isConnected && isLoaded && !problems.has("paused") ? number(states.paused) : "–",
+      "Machines in an unknown state": isConnected && states.unknown > 0 && number(states.unknown),
+      "Forks per second": isConnected ? up.reduce((sum, node) => sum + rate(node, "forks"), 0).toFixed(1) : "–",
     },
     "totals",
   );
@@ -75,10 +64,14 @@ function rate({ facts, previous }, counter) {
 /** @param {Cluster} cluster @param {import("./cluster.js").Host} node */
 function nodeCard(cluster, node) {
   const { id, member, facts: report, error } = node;
+  if (cluster.silentSinceMs !== null) {
+    return card([cluster.nodeTag(id), id === cluster.who.node ? badge("no response", "bad") : badge("unknown")]);
+  }
+
   const life = member && member.life !== "up" ? member.life : error ? "no response" : "up";
   const title = [
     cluster.nodeTag(id),
-    id === cluster.leader && badge("leader", "info"),
+    id === cluster.leader && life === "up" && badge("leader", "info"),
     member?.is_draining ? badge("draining", "warn") : member?.is_cordoned && badge("cordoned", "warn"),
     badge(life, life === "up" ? "good" : life === "lost" ? "bad" : "warn"),
   ];

@@ -53,7 +53,7 @@ export function templatesView(root, cluster, signal) {
     );
   });
   cluster.watch(signal, draw);
-  cluster.poll(signal, async () => {
+  const loadTemplates = async () => {
     /** @type {Wire.Templates} */
     const loaded = await json("templates?cluster=true", signal);
     const all = [...loaded.templates, ...(loaded.elsewhere ?? [])];
@@ -61,7 +61,8 @@ export function templatesView(root, cluster, signal) {
     list = loaded;
     draw();
     return 5000 + 10 * all.length;
-  });
+  };
+  cluster.poll(signal, loadTemplates, body);
 }
 
 /** Counts the running and paused machines, by `TENANT/TEMPLATE`. @param {Cluster} cluster */

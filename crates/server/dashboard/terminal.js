@@ -3,6 +3,7 @@
 import { openTerminal } from "./api.js";
 import { button, h } from "./dom.js";
 import { message } from "./format.js";
+import { Shells } from "./shells.js";
 import { checkbox } from "./widgets.js";
 
 /** @import { Emulator } from "./emulator.js" */
@@ -16,11 +17,12 @@ const CONTROL_KEYS = { "^C": "\x03", Esc: "\x1b", Tab: "\t" };
 const ARROW_KEYS = { "←": "D", "↓": "B", "↑": "A", "→": "C" };
 
 /** @type {import("./machine.js").Tab} */
-export function terminalTab(root, _cluster, id, signal) {
+export function terminalTab(root, cluster, id, signal) {
   /** @type {Emulator | undefined} */
   let terminal;
   /** @type {WebSocket | undefined} */
   let socket;
+  const shells = new Shells(cluster, id, signal);
 
   const display = h("div", "display");
   const status = h("p", { id: "terminal-status", class: "muted grow", role: "status" });
@@ -54,7 +56,7 @@ export function terminalTab(root, _cluster, id, signal) {
     terminal.textarea?.setAttribute("aria-describedby", status.id);
     applyScreenReaderMode();
 
-    socket = openTerminal(id, terminal.rows, terminal.cols);
+    socket = openTerminal(id, shells.command, terminal.rows, terminal.cols);
     forwardInput(terminal, socket);
     showOutput(terminal, socket);
     terminal.focus();
@@ -63,21 +65,25 @@ export function terminalTab(root, _cluster, id, signal) {
   /** @param {Emulator} terminal @param {WebSocket} socket */
   function showOutput(terminal, socket) {
     let outcome = "Cannot open a terminal. The machine must be a running Linux guest.";
+    let isShellRunning = false;
 
     socket.binaryType = "arraybuffer";
     socket.onopen = () => {
+      isShellRunning = true;
       outcome = "The connection was lost.";
       status.textContent = "Shift+Tab leaves the terminal. Ctrl+Shift+V pastes.";
     };
     socket.onmessage = ({ data }) => {
       if (typeof data === "string") {
         const { exit, error } = JSON.parse(data);
+        isShellRunning = !exit;
         outcome = exit ? `The shell exited with status ${exit.status}.` : message(error.message);
       } else {
         terminal.receive(new Uint8Array(data));
       }
     };
     socket.onclose = () => {
+      if (isShellRunning) shells.hasOrphans = true;
       status.textContent = outcome;
       restart.hidden = false;
       if (document.activeElement === terminal.textarea) restart.focus();

@@ -7,8 +7,8 @@ import { visibleRows } from "./lineage.js";
 
 const ROW_PIXELS = 32;
 const OVERSCAN_ROWS = 8;
-/** Deeper rows are not indented further once their ID, node and time would no longer fit. */
-const [CELLS_PIXELS, INDENT_PIXELS] = [252, 18];
+/** Deeper rows are not indented further once their ID, state, node and time would no longer fit. */
+const [CELLS_PIXELS, INDENT_PIXELS] = [316, 18];
 
 export class Tree {
   /** Key of the row that is open. */
@@ -20,7 +20,8 @@ export class Tree {
   /** @type {Row[]} */
   #rows = [];
   /** @type {Set<string>} */
-  #collapsed = new Set();
+  #collapsedWithoutFilter = new Set();
+  #collapsed = this.#collapsedWithoutFilter;
   /** Key of the row that the keyboard is on. */
   #active = "";
 
@@ -38,6 +39,12 @@ export class Tree {
     [this.#groups, this.#rows] = [groups, visibleRows(groups, this.#collapsed)];
     this.#content.style.height = `${this.#rows.length * ROW_PIXELS}px`;
     this.draw();
+  }
+
+  /** Expands all rows for a new filter, so that none hides a match, until it is cleared. @param {boolean} hasFilter */
+  resetForFilter(hasFilter) {
+    this.#collapsed = hasFilter ? new Set() : this.#collapsedWithoutFilter;
+    this.element.scrollTop = 0;
   }
 
   /** Scrolls to a row and puts the keyboard on it. Returns whether it exists. @param {string} key */

@@ -34,9 +34,10 @@ export function volumesView(root, cluster, signal) {
     render(body, volumes.length ? listing(COLUMNS, volumes, row) : hint);
   });
   cluster.watch(signal, draw);
-  cluster.poll(signal, async () => {
+  const loadVolumes = async () => {
     volumes = /** @type {{volumes: Wire.Volume[]} | null} */ (await cluster.ofCluster("volumes"))?.volumes ?? [];
     draw();
     return 3000 + volumes.length;
-  });
+  };
+  cluster.poll(signal, loadVolumes, body);
 }

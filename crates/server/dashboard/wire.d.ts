@@ -91,16 +91,18 @@ declare namespace Wire {
     lifecycle: string;
     ended: { reason: string; detail: string } | null;
     created_unix_ms: number;
-    first_us: number;
-    ready: { after_us: number; hostname: string; address: string | null } | null;
+    ready_us?: number;
+    ready: { hostname: string; address: string | null } | null;
     labels?: Labels;
     ends_unix_ms?: number;
     task?: { job: string; task: number };
     node?: string;
   };
-  type Machines = { machines: Machine[]; unheard?: string[] };
+  type Machines = { machines: Machine[]; unheard?: string[]; saved?: string[] };
   type PausedMachine = Pick<Machine, "id" | "name" | "template" | "tenant" | "created_unix_ms" | "origin_digest"> & {
     labels: Labels;
+    parent?: string;
+    ready_us?: number;
   };
   type Paused = { machines: PausedMachine[] };
   type MachineDetails = {
@@ -122,6 +124,7 @@ declare namespace Wire {
   type Diff = { changes: Change[]; effects: Effect[]; incomplete?: Record<string, string> };
   type HistoryEvent = { id: string; kind: string; machine: string; unix_ms: number; source?: string; message?: string };
   type History = {
+    id: string;
     events: HistoryEvent[];
     checkpoints: { id: string; unix_ms: number; message: string | null }[];
     effects: Effect[];
@@ -138,6 +141,7 @@ declare namespace Wire {
     for_ms: number;
     is_ended: boolean;
     tasks: number;
+    cancelled?: number;
     counts: Record<"waiting" | "placed" | "succeeded" | "failed", number>;
   };
   type JobDetails = {

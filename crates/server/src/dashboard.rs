@@ -35,6 +35,7 @@ const FILES: &[(&str, &str)] = embed![
     "main.js",
     "names.js",
     "nodes.js",
+    "shells.js",
     "style.css",
     "templates.js",
     "terminal.js",

@@ -19,6 +19,8 @@ fn real_every_view_works_in_a_browser() {
     let cluster = start(cluster);
     linux::provide(cluster.node(0), linux::BASE);
     run_suites(&cluster, &["modules", "views"]);
+    // Node.js sorts the suites of one run, and `views` needs an unused cluster.
+    run_suites(&cluster, &["staleness"]);
     for host in 0..3 {
         let written = cluster.node(host).log() + &cluster.node(host).cli(&["audit", "ls", "--count", "1000"]).out;
         assert!(!written.contains("ffuser_"), "node {host} has logged a token");
