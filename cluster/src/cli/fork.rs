@@ -203,6 +203,9 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
                         Err(error) if builds::lacks_room(&error) && wait.is_some_and(|wait| began.elapsed() < wait) => {
                             tokio::time::sleep(ROOM_DELAY).await;
                         }
+                        Err(error) if error.body().is_one_of(&[ErrorCode::UnknownTemplate]) => {
+                            return Err(if is_machine(&name, context).await { cannot_resize(&name) } else { error });
+                        }
                         prepared => {
                             let template = prepared?;
                             builds::record_source(&mut terms, &name, &template);
@@ -211,11 +214,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
                     }
                 },
                 other if sizes == Sizes::default() => other,
-                _ => {
-                    let message =
-                        format!("--ram, --vcpus and --disk need a template or a container image, and {id} is neither");
-                    return Err(CliError::Usage { message, remedy: "omit them: children have their parent's size".to_owned() });
-                }
+                _ => return Err(cannot_resize(&id)),
             }
         }
         (None, Origin::Remote(remote)) => ForkSource::Remote(remote),
@@ -267,16 +266,21 @@ async fn send(request: ForkRequest, context: &Context) -> Result<Parsed<ForkAnsw
         ForkSource::Template(name)
             if can_branch && is_machine_name(name) && is_unknown(&forked, &[ErrorCode::UnknownTemplate]) =>
         {
-            // A paused machine is not ready, which the branch then reports.
-            let is_machine = context
-                .client
-                .machine(name)
-                .await
-                .map_or_else(|error| error.body().is_one_of(&[ErrorCode::NotReady]), |_| true);
-            if is_machine { branch(name).await } else { forked }
+            if is_machine(name, context).await { branch(name).await } else { forked }
         }
         _ => forked,
     }
+}
+
+/// Returns whether a machine has this name. A paused one counts, although it is not ready.
+async fn is_machine(name: &str, context: &Context) -> bool {
+    is_machine_name(name)
+        && context.client.machine(name).await.map_or_else(|error| error.body().is_one_of(&[ErrorCode::NotReady]), |_| true)
+}
+
+fn cannot_resize(source: &str) -> CliError {
+    let message = format!("--ram, --vcpus and --disk need a template or a container image, and {source} is neither");
+    CliError::Usage { message, remedy: "omit them: children have their parent's size".to_owned() }
 }
 
 /// Choices for printing the result of a fork or branch.

@@ -2,6 +2,8 @@
 
 use std::process::ExitCode;
 
+use api::ErrorCode;
+use api::client::ClientError;
 use api::wire::{
     AdoptRequest, CheckpointRequest, Claim, ClaimRequest, Effect, Event, EventKind, HistoryAnswer, MoveRequest, Moved,
     RollbackRequest,
@@ -111,14 +113,28 @@ pub struct ClaimArguments {
 pub(crate) async fn checkpoint(arguments: CheckpointArguments, context: &Context) -> Result<ExitCode, CliError> {
     let (CheckpointArguments { id, message, remove }, client) = (arguments, &context.client);
     let progress = Progress::start(format!("{} {id}", if remove { "removing" } else { "saving" }));
-    let answer = if remove {
-        client.remove_checkpoint(&id).await
-    } else {
-        client.checkpoint(&id, &CheckpointRequest { message }).await
-    }?;
+    let answer =
+        if remove { client.remove_checkpoint(&id).await } else { client.checkpoint(&id, &CheckpointRequest { message }).await };
     drop(progress);
+
+    let answer = answer.map_err(|error| checkpoint_error(&id, error))?;
     context.output.answer(&answer.raw, || format!("{}\n", short(&answer.value.id)))?;
     Ok(Code::Ok.into())
+}
+
+/// Explains a word that names no machine, and was probably meant as a subcommand.
+fn checkpoint_error(given: &str, error: ClientError) -> CliError {
+    let remedy = match given {
+        "ls" | "list" | "show" => "`farfork log MACHINE` lists the checkpoints of a machine",
+        "rm" | "remove" | "delete" => "`farfork checkpoint --remove ID` removes a checkpoint",
+        _ => return error.into(),
+    };
+    if !error.body().is_one_of(&[ErrorCode::UnknownMachine]) {
+        return error.into();
+    }
+
+    let message = format!("`checkpoint` has no subcommand `{given}`, and no machine has that name");
+    CliError::Usage { message, remedy: remedy.to_owned() }
 }
 
 pub(crate) async fn log(LogArguments { id }: LogArguments, context: &Context) -> Result<ExitCode, CliError> {

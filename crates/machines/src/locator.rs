@@ -7,17 +7,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use api::client::AGENT_PROTOCOL;
+use api::wire::EndedBecause;
 use api::{Caller, ErrorCode};
 use control::State;
 use control::command::Refusal;
-use control::state::{Handover, HandoverStage, Paused};
+use control::state::{Handover, HandoverStage, Life, Paused};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use hyper::{Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use membership::directory::DirectoryRequest;
 use membership::forward::{Lane, whole};
-use membership::peers::{Call, MachineRequest, TRANSFER_TIMEOUT};
+use membership::peers::{self, Call, MachineRequest, TRANSFER_TIMEOUT};
 use membership::{ClusterError, LocalNode, Membership, OperationError};
 use node::peers::Stream;
 use node::registry::Machine;
@@ -542,7 +543,12 @@ impl Locator {
         let machine = lost.into_iter().map(|entry| entry.machine).find(|machine| {
             short.matches(machine.id.as_uuid()) && machine.tenant.parse().is_ok_and(|tenant| caller.sees(&tenant))
         })?;
-        Some(ClusterError::MachineLost { given: given.to_owned(), cause: machine.ended?.detail }.into())
+
+        let mut cause = machine.ended?.detail;
+        if member.consensus.stale().nodes.get(&machine.node?).is_some_and(|node| node.life == Life::Up) {
+            cause.push_str("; the node is up again, without the machine");
+        }
+        Some(ClusterError::MachineLost { given: given.to_owned(), cause }.into())
     }
 
     /// Resolves an ID or ID suffix among the caller's machines on this node.
@@ -576,12 +582,35 @@ impl Locator {
             return Ok(id);
         }
 
-        match self.search_machine(caller, given).await {
+        let node = match self.search_machine(caller, given).await {
             // Its node has recorded it meanwhile.
-            Err(OperationError::Cluster(ClusterError::Paused(id))) => Ok(id),
-            Err(saved @ OperationError::Cluster(ClusterError::MachineUnrecorded { .. })) => Err(saved),
-            _ => Err(NodeError::UnknownMachine { id: format!("{given} that is paused") }.into()),
+            Err(OperationError::Cluster(ClusterError::Paused(id))) => return Ok(id),
+            found => found?,
+        };
+
+        let Some(ended) = Box::pin(self.end_of(caller, given, node)).await? else {
+            let message = format!("machine {given} is running, not paused");
+            return Err(OperationError::new(ErrorCode::UnknownMachine, message, "`farfork ls --paused` lists paused machines"));
+        };
+        let message = format!("machine {given} has ended: {} ({})", ended.reason, ended.detail);
+        Err(match ended.reason.parse() {
+            Ok(reason) => NodeError::Ended { id: given.to_owned(), reason, detail: ended.detail }.into(),
+            Err(_) => OperationError::new(ErrorCode::Ended, message, "fork a new machine"),
+        })
+    }
+
+    /// Returns the end of a machine on another node, or else on this one. Returns `None` while the machine runs.
+    async fn end_of(&self, caller: &Caller, given: &str, node: Option<NodeId>) -> Result<Option<EndedBecause>, OperationError> {
+        if let Some(node) = node {
+            let call = peers::machine(given).by(caller);
+            return Ok(self.local.member()?.call(node, &call, DESCRIBE_TIMEOUT).await?.machine.ended);
         }
+        if let Some(loss) = self.loss_of(caller, given).await {
+            return Err(loss);
+        }
+
+        let known = self.local.service().machines().known(self.machine_of(caller, given)?);
+        Ok(known.and_then(|machine| node::view::machine(&machine, None, |_| None).ended))
     }
 
     /// Finds a caller's paused machine by its ID or short ID. Without a quorum, uses the local replica.

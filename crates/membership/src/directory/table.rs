@@ -99,7 +99,7 @@ impl Table {
         };
         for (node, roster) in self.nodes.extract_if(.., is_gone) {
             roster.machines.keys().for_each(|id| _ = self.running.remove(&key(node, *id)));
-            let cause = if state.nodes.contains_key(&node) { "has stopped sending heartbeats" } else { "has left the cluster" };
+            let cause = if state.nodes.contains_key(&node) { "stopped sending heartbeats" } else { "has left the cluster" };
             gone.extend(roster.machines.into_values().chain(roster.earlier.into_values()).map(|entry| (entry, cause)));
         }
         let returned = |entry: Entry| event("machine.resumed", &entry.machine, None, "its node is back, and still runs it");
