@@ -9,6 +9,7 @@ use clap::Args;
 
 use super::Context;
 use super::error::CliError;
+use super::gaps::Gaps;
 use super::node_names::NodeNames;
 use super::output::{Output, one_line, print, short};
 
@@ -49,6 +50,7 @@ pub(crate) async fn run(
 ) -> Result<ExitCode, CliError> {
     let after = after.or((all || no_follow).then(|| "0".to_owned()));
     let (mut query, mut failures) = (EventsQuery { after, follow: Some(!no_follow), kinds }, None);
+    let mut gaps = Gaps::default();
     loop {
         let error = match context.client.events(query.clone()).await {
             Ok(mut stream) => {
@@ -58,7 +60,7 @@ pub(crate) async fn run(
                     let late = ClientError::Late { within: SILENCE_TIMEOUT };
                     match tokio::time::timeout(SILENCE_TIMEOUT, stream.next()).await.unwrap_or(Err(late)) {
                         Ok(Some(bytes)) => unread.extend(bytes),
-                        Ok(None) if no_follow => return Ok(ExitCode::SUCCESS),
+                        Ok(None) if no_follow => return Ok(gaps.report()),
                         Ok(None) => break ClientError::Late { within: SILENCE_TIMEOUT },
                         Err(error) => break error,
                     }
@@ -68,6 +70,9 @@ pub(crate) async fn run(
                             query.after = Some(id.to_owned());
                         } else if let Some(data) = line.strip_prefix("data: ") {
                             print(format!("{}\n", text(data, context).await).as_bytes())?;
+                            if no_follow && let Some(warning) = unreachable_node(data) {
+                                gaps.add(warning);
+                            }
                         }
                     }
                 }
@@ -85,6 +90,13 @@ pub(crate) async fn run(
         }
         tokio::time::sleep(RECONNECT_DELAY).await;
     }
+}
+
+/// Returns the message of an event that says that a node's events are missing.
+fn unreachable_node(data: &str) -> Option<String> {
+    let event = serde_json::from_str::<ClusterEvent>(data).ok()?;
+    let is_unreachable = event.kind == "events.missed" && event.reason.as_deref() == Some("UNREACHABLE");
+    event.message.filter(|_| is_unreachable)
 }
 
 async fn text(data: &str, context: &Context) -> String {

@@ -36,6 +36,7 @@ mod form;
 pub mod forward;
 #[cfg(feature = "testing")]
 pub mod fuzzing;
+mod gaps;
 mod groups;
 pub mod guest;
 pub mod habits;

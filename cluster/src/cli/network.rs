@@ -12,9 +12,10 @@ use types::NodeId;
 
 use super::error::CliError;
 use super::fork::finish_partial;
+use super::gaps::Gaps;
 use super::names::{self, full_name};
 use super::node_names::NodeNames;
-use super::output::{ids, one_line, or_dash, short, table};
+use super::output::{ids, or_dash, short, table};
 use super::{Context, groups, size};
 
 /// Maximum number of members that a row of the table names.
@@ -117,10 +118,13 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         }
         Command::Ls { quiet } => {
             let answer = context.client.networks().await?;
-            for node in &answer.value.unheard {
-                stderr_line!("warning: node {} did not respond, so members may be missing", one_line(node));
+            print_networks(&answer.raw, &answer.value.networks, quiet, context).await?;
+
+            let mut gaps = Gaps::default();
+            for node in answer.value.unheard.iter().chain(&answer.value.lost) {
+                gaps.add(format!("node {node} did not respond, so members may be missing"));
             }
-            print_networks(&answer.raw, &answer.value.networks, quiet, context).await
+            Ok(gaps.report())
         }
         Command::Rm { names } => remove_each(names, context, async |name| context.client.remove_network(name).await).await,
         Command::Connect { network, machine, alias } => connect(&network, &machine, alias, context).await,

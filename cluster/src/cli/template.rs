@@ -6,9 +6,10 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 
 use super::error::CliError;
+use super::gaps::Gaps;
 use super::names::full_name;
 use super::node_names::LOCAL;
-use super::output::{Output, or_dash, printable, short, table, time};
+use super::output::{or_dash, short, table, time};
 use super::{Context, push, size};
 use api::wire::{Template, TemplatesAnswer};
 
@@ -97,11 +98,12 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         Command::Ls => {
             let answer = context.client.list_cluster_templates().await?;
             context.output.answer(&answer.raw, || list(&answer.value))?;
-            if context.output == Output::Table {
-                for node in &answer.value.unheard {
-                    stderr_line!("warning: node {} did not respond; the list may be incomplete", printable(node));
-                }
+
+            let mut gaps = Gaps::default();
+            for node in &answer.value.unheard {
+                gaps.add(format!("node {node} did not respond; the list may be incomplete"));
             }
+            return Ok(gaps.report());
         }
         Command::Show { name } => {
             let answer = context.client.template(&name).await?;

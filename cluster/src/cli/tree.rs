@@ -11,6 +11,7 @@ use types::{FullName, MachineId, NodeId};
 
 use super::Context;
 use super::error::CliError;
+use super::gaps::Gaps;
 use super::node_names::NodeNames;
 use super::output::short;
 use api::wire::{Listed, Machine, MachinesQuery, State, TaskOf};
@@ -31,6 +32,19 @@ pub struct Arguments {
     /// Show every machine, including those that have exited
     #[arg(short, long)]
     all: bool,
+}
+
+/// An element of the JSON output.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Element<'a> {
+    Root(&'a Image),
+    /// The last element of an incomplete tree, with the fields of a list of machines.
+    Missing {
+        unheard: &'a [NodeId],
+        lost: &'a [NodeId],
+        saved: &'a [MachineId],
+    },
 }
 
 /// An image with the machines forked from it.
@@ -68,14 +82,18 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
         names.extend(image.digest.map(|digest| (digest, name)));
     }
     let nodes = machines.machines.iter().map(|machine| machine.node).filter(Option::is_some);
-    let nodes = NodeNames::resolve(context, nodes.chain(machines.unheard.iter().copied().map(Some))).await;
+    let nodes = NodeNames::resolve(context, nodes).await;
     let tree = build_tree(&machines.machines, &names, arguments.all);
-    let raw = serde_json::to_vec(&tree).expect("the value serializes to JSON");
-    context.output.answer(&raw, || draw_tree(&tree, &nodes, if arguments.all { usize::MAX } else { CHILDREN_SHOWN }))?;
-    for node in machines.unheard {
-        stderr_line!("warning: node {} did not respond; its machines are not listed", nodes.get(Some(node)));
+
+    let gaps = Gaps::of_machines(&machines, context).await;
+    let mut elements: Vec<Element<'_>> = tree.iter().map(Element::Root).collect();
+    if !gaps.is_empty() {
+        elements.push(Element::Missing { unheard: &machines.unheard, lost: &machines.lost, saved: &machines.saved });
     }
-    Ok(types::ExitCode::Ok.into())
+
+    let raw = serde_json::to_vec(&elements).expect("the value serializes to JSON");
+    context.output.answer(&raw, || draw_tree(&tree, &nodes, if arguments.all { usize::MAX } else { CHILDREN_SHOWN }))?;
+    Ok(gaps.report())
 }
 
 /// Builds the tree. Its roots are the images that have no known parent machine.

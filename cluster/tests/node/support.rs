@@ -117,10 +117,11 @@ impl Node {
         CliOutput::of(self.command(arguments).output().unwrap())
     }
 
-    /// Runs a command, which must succeed, and returns its JSON output.
+    /// Runs a command, which must succeed, and returns its JSON output. A listing may lack a node.
     pub(crate) fn json(&self, arguments: &[&str]) -> Value {
         let said = self.cli(&[arguments, &["--output", "json"]].concat());
-        assert_eq!(said.code, Some(0), "{arguments:?}: {said:?}");
+        let is_listing = matches!(arguments, ["ls" | "tree" | "top", ..] | ["template" | "network", "ls", ..]);
+        assert!(said.code == Some(0) || is_listing && said.code == Some(5), "{arguments:?}: {said:?}");
         serde_json::from_str(&said.out).unwrap()
     }
 

@@ -101,7 +101,7 @@ impl Machines {
         };
 
         let machines = self.local.host().run_read_only(list).await?;
-        Ok(MachinesAnswer { machines, unheard: Vec::new(), saved: self.locator.saved_here(caller), next: None })
+        Ok(MachinesAnswer { machines, saved: self.locator.saved_here(caller), ..MachinesAnswer::default() })
     }
 
     /// Lists the machines of all nodes, and those that were lost with their nodes. Also returns whether a node has more.
@@ -124,7 +124,10 @@ impl Machines {
         };
         let (responses, lost) = tokio::join!(broadcast(member, MovesFrom::Replica, list_on), lost);
 
-        let mut answer = MachinesAnswer { machines: Vec::new(), unheard: Vec::new(), saved: Vec::new(), next: None };
+        let mut answer = MachinesAnswer { lost: member.lost_others(), ..MachinesAnswer::default() };
+        // A node may have been declared lost since it was asked.
+        answer.lost.retain(|lost| responses.iter().all(|(node, _)| node != lost));
+
         let mut machines: BTreeMap<MachineId, Machine> = BTreeMap::new();
         let mut has_more = false;
         for (node, response) in responses {

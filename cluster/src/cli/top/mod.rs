@@ -16,6 +16,7 @@ use clap::Args;
 
 use super::Context;
 use super::error::CliError;
+use super::gaps::Gaps;
 use super::output::Output;
 use snapshot::Snapshot;
 
@@ -41,30 +42,30 @@ pub struct Arguments {
 
 pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<ExitCode, CliError> {
     if arguments.once {
-        once(context).await?;
-    } else {
-        let usage = |message: &str| CliError::Usage { message: message.to_owned(), remedy: "add --once".to_owned() };
-        if context.output == Output::Json {
-            return Err(usage("the full-screen view has no JSON output"));
-        }
-        if !screen::is_available() {
-            return Err(usage("stdin and stdout must be a terminal"));
-        }
-        screen::run(&context.client).await?;
+        return once(context).await;
     }
+
+    let usage = |message: &str| CliError::Usage { message: message.to_owned(), remedy: "add --once".to_owned() };
+    if context.output == Output::Json {
+        return Err(usage("the full-screen view has no JSON output"));
+    }
+    if !screen::is_available() {
+        return Err(usage("stdin and stdout must be a terminal"));
+    }
+    screen::run(&context.client).await?;
     Ok(types::ExitCode::Ok.into())
 }
 
-async fn once(context: &Context) -> Result<(), CliError> {
+async fn once(context: &Context) -> Result<ExitCode, CliError> {
     let before = poll::poll(&context.client).await?;
     tokio::time::sleep(POLL_INTERVAL).await;
     let snapshot = Snapshot::of(&poll::poll(&context.client).await?, Some(&before));
     let raw = serde_json::to_vec(&snapshot).expect("the value serializes to JSON");
     context.output.answer(&raw, || draw::tables(&snapshot))?;
-    if context.output == Output::Table {
-        for trouble in &snapshot.troubles {
-            stderr_line!("{}", super::output::one_line(trouble));
-        }
+
+    let mut gaps = Gaps::default();
+    for trouble in snapshot.troubles {
+        gaps.add(trouble);
     }
-    Ok(())
+    Ok(gaps.report())
 }

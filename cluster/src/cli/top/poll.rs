@@ -28,6 +28,9 @@ pub(super) async fn poll(client: &Client) -> Result<Responses, ClientError> {
             if cluster.leader.is_none() {
                 responses.troubles.push("no leader is known: the data may be stale".to_owned());
             }
+            for node in cluster.nodes.iter().filter(|node| node.life == "lost") {
+                responses.troubles.push(format!("{}: the node is lost", node.name));
+            }
             responses.cluster = Some(cluster);
         }
         // A lone node has no cluster, and users limited to one tenant may not list its nodes.

@@ -28,6 +28,9 @@ fn machines_of_a_lost_or_restarted_node_end_with_a_reason() {
     cluster.crash(2);
     cluster.start(2);
     eventually("the restart is noticed", || listed(cluster.node(1), &of_restarted)["ended"]["reason"] == "NODE_LOST");
+    eventually("the error says that the node is back", || {
+        cluster.node(1).cli(&["show", &of_restarted]).err.contains("the node is up again")
+    });
     wait_for_report();
     cluster.crash(0);
     cluster.signal(3, rustix::process::Signal::STOP);
@@ -40,9 +43,9 @@ fn machines_of_a_lost_or_restarted_node_end_with_a_reason() {
             events.lines().any(|line| line.contains(id) && line.contains("NODE_LOST"))
         });
     }
-    for command in ["show", "logs", "kill", "explain"] {
+    for command in ["show", "logs", "kill", "explain", "resume"] {
         let refused = node.cli(&[command, &of_leader[28..]]);
-        assert!(refused.err.contains("was lost, because node node-0 has stopped"), "{command}: {refused:?}");
+        assert!(refused.err.contains("was lost, because node node-0 stopped"), "{command}: {refused:?}");
     }
     node.http("DELETE", &format!("/v1/machines/{of_leader}"), b"").refused(404, "UNKNOWN_MACHINE");
     let absent = node.cli(&["rm", "--force", "absent"]);
@@ -61,6 +64,66 @@ fn machines_of_a_lost_or_restarted_node_end_with_a_reason() {
     // A node that was only cut off still runs its machines.
     cluster.signal(3, rustix::process::Signal::CONT);
     eventually("the machine is back", || listed(node, &of_stopped)["state"] == "running");
+}
+
+#[test]
+fn every_listing_that_lacks_a_node_says_so_and_exits_with_5() {
+    // Each listing, the JSON field that names a silent node, the one that names a lost node, and one of its other rows.
+    const LISTINGS: [(&str, &str, &str, &str); 8] = [
+        ("ls", "unheard", "lost", "here"),
+        ("ls --all", "unheard", "lost", "here"),
+        ("ls --quiet", "unheard", "lost", "here"),
+        ("tree", "unheard", "lost", "here"),
+        ("network ls", "unheard", "lost", "shop"),
+        ("template ls", "unheard", "unheard", "warm"),
+        ("top --once", "troubles", "troubles", "warm"),
+        ("events --no-follow", "UNREACHABLE", "UNREACHABLE", "here"),
+    ];
+
+    let mut cluster = Cluster::with_fakes_suspected_after(3, "gaps", 2, 1);
+    cluster.template(0, "warm");
+    cluster.node(0).json(&["fork", "warm", "--on", "node-0", "--name", "here"]);
+    cluster.node(0).json(&["network", "create", "shop", "--internal"]);
+    let list = |node: &Node, line: &str| node.cli(&line.split(' ').chain(["--output", "json"]).collect::<Vec<_>>());
+    for (line, ..) in LISTINGS {
+        let said = list(cluster.node(0), line);
+        assert!(said.code == Some(0) && said.err.is_empty(), "{line}: {said:?}");
+    }
+
+    let check = |node: &Node| {
+        for (line, silent, lost, row) in LISTINGS {
+            let said = list(node, line);
+            // The node may be declared lost at any time.
+            let names_node = [format!("\"{silent}\":[\""), format!("\"{lost}\":[\""), format!(":\"{silent}\"")];
+            assert!(names_node.iter().any(|text| said.out.contains(text)) && said.out.contains(row), "{line}: {said:?}");
+            assert!(said.code == Some(5) && said.err.contains("warning: "), "{line}: {said:?}");
+        }
+    };
+    cluster.crash(1);
+    check(cluster.node(0));
+    eventually("the node is lost", || cluster.row(0, 1)["life"] == "lost");
+    check(cluster.node(0));
+}
+
+#[test]
+fn errors_name_what_the_given_word_is() {
+    let cluster = Cluster::with_fakes("words", 2, 1);
+    let node = cluster.node(0);
+    for (name, on) in [("runs", "node-0"), ("near", "node-0"), ("far", "node-1")] {
+        node.json(&["fork", "--guest", "probe", "--on", on, "--name", name]);
+    }
+    node.json(&["kill", "near", "far"]);
+
+    for (line, expected) in [
+        ("fork runs --disk 2GiB", "runs is neither"),
+        ("resume near", "has ended: KILLED"),
+        ("resume far", "has ended: KILLED"),
+        ("resume runs", "is running, not paused"),
+        ("checkpoint ls", "farfork log MACHINE"),
+    ] {
+        let said = node.cli(&line.split(' ').collect::<Vec<_>>());
+        assert!(said.code != Some(0) && said.err.contains(expected), "{line}: {said:?}");
+    }
 }
 
 #[test]

@@ -184,10 +184,16 @@ impl MachinesQuery {
         if Some(machine.state) == other_state || Some(machine.id) <= self.after {
             return false;
         }
+        self.wants_labels(&machine.labels)
+    }
+
+    /// Returns whether a machine's labels match the filter `label`.
+    #[must_use]
+    pub fn wants_labels(&self, labels: &BTreeMap<String, String>) -> bool {
         let Some(label) = &self.label else { return true };
         match label.split_once('=') {
-            Some((name, value)) => machine.labels.get(name).is_some_and(|its| its == value),
-            None => machine.labels.contains_key(label),
+            Some((name, value)) => labels.get(name).is_some_and(|its| its == value),
+            None => labels.contains_key(label),
         }
     }
 }
@@ -207,7 +213,7 @@ pub enum Listed {
 }
 
 /// List of machines.
-#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct MachinesAnswer {
     /// Machines, oldest first; in a cluster, those of all nodes.
     pub machines: Vec<Machine>,
@@ -215,6 +221,11 @@ pub struct MachinesAnswer {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub unheard: Vec<NodeId>,
+    /// IDs of cluster nodes that were not asked, because they are lost. Their machines count as ended, but one that is only
+    /// cut off from the network still runs them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub lost: Vec<NodeId>,
     /// IDs of machines that a stopping node has saved to its own disk, and that the cluster has not recorded as paused yet. They
     /// resume once their node reaches a quorum. The query's filters do not apply.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

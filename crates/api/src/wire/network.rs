@@ -73,6 +73,9 @@ pub struct NetworksAnswer {
     /// Names of the nodes that did not respond, so that members may be missing.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unheard: Vec<String>,
+    /// Names of the nodes that were not asked, because they are lost. Their machines count as ended.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lost: Vec<String>,
 }
 
 /// Request to replace the private networks of a running machine.

@@ -4,6 +4,8 @@
   ansible.builtin.command: farfork ls --output json
   register: farfork_machines
   changed_when: false
+  # 5 means that the list lacks a node.
+  failed_when: farfork_machines.rc not in [0, 5]
 
 - name: Pause the node's machines
   ansible.builtin.command: farfork pause {{ item }}

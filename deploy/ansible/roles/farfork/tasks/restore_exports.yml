@@ -20,6 +20,8 @@
   ansible.builtin.command: farfork template ls --output json
   register: farfork_templates
   changed_when: false
+  # 5 means that the list lacks a node.
+  failed_when: farfork_templates.rc not in [0, 5]
 
 - name: Create a temporary directory
   ansible.builtin.tempfile:
