@@ -6,7 +6,7 @@ from ._builds import Template
 from ._errors import CommandError, ConflictError, Error, GuestError
 from ._events import ClusterEvent
 from ._history import Change, Checkpoint, Claim, Diff, Effect, Event, IncompleteError, Log
-from ._jobs import TaskResult
+from ._jobs import IncompleteResultsError, TaskResult
 from ._machines import FirstResult, Result, Terms
 from ._networks import Group, GroupSnapshot, Network, NetworkMember
 from ._tenants import Quota, Secret, TenantQuota, Usage
@@ -32,6 +32,7 @@ __all__ = [
     "Group",
     "GroupSnapshot",
     "GuestError",
+    "IncompleteResultsError",
     "IncompleteError",
     "Job",
     "Log",

@@ -443,7 +443,7 @@ fn mention_unchosen_contexts(global: &Global) {
     if global.socket.is_some() || global.context.is_some() || global.output == Output::Json {
         return;
     }
-    if has_default_node() && !std::io::stderr().is_terminal() {
+    if !has_default_node() || !std::io::stderr().is_terminal() {
         return;
     }
 
@@ -468,6 +468,13 @@ fn target(global: &Global) -> Result<Target, CliError> {
         Some(name) => Some((Contexts::read()?, name.clone())),
         // A user without a configuration directory has no current context.
         None => match Contexts::read() {
+            Ok(contexts) if contexts.current.is_none() && !contexts.contexts.is_empty() && !has_default_node() => {
+                let names: Vec<String> = contexts.contexts.into_keys().collect();
+                return Err(CliError::Usage {
+                    message: "no context is chosen, and no node has the default socket".to_owned(),
+                    remedy: format!("run `farfork context use NAME` with one of: {}", output::one_line(&names.join(", "))),
+                });
+            }
             Ok(contexts) => {
                 contexts.current.clone().filter(|name| name != UP || !has_default_node()).map(|name| (contexts, name))
             }

@@ -245,6 +245,9 @@ pub enum ToAgent {
         /// The file or directory to pack.
         path: String,
     },
+    /// Like [`ToAgent::Show`], but the program's earlier output follows [`FromAgent::Started`]. A [`FromAgent::Warning`] precedes
+    /// it if its beginning is no longer kept.
+    Replay(ProgramSelector),
 }
 
 /// The name of a connection. The host chooses it, because a rollback would make the guest repeat its names.

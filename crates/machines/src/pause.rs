@@ -866,6 +866,8 @@ fn view(local: &LocalNode, record: Record, lifecycle: Lifecycle, copies: Vec<Nod
         lifecycle: Some(lifecycle),
         labels: terms.listed_labels(),
         created_unix_ms,
+        ready_us: record.ready_us,
+        parent: record.parent,
         copies,
         origin_digest,
         is_held,

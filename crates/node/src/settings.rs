@@ -72,6 +72,8 @@ pub struct MachineSettings {
     pub inheritance: Option<Arc<Inheritance>>,
     /// Whether the child replaces a machine, in a rollback or a move.
     pub is_replacement: bool,
+    /// Whether the children get variables after the fork. Commands that were stopped for their mounts wait for those.
+    pub awaits_variables: bool,
     /// Whether the children have a way out only because of their private networks.
     pub is_way_out_borrowed: bool,
 }
@@ -230,6 +232,12 @@ impl<'de> Deserialize<'de> for Record {
 }
 
 impl MachineSettings {
+    /// Returns the volumes that the children mount, once they have been opened.
+    #[must_use]
+    pub fn opened_volumes(&self) -> Vec<Volume> {
+        self.volumes.clone()
+    }
+
     /// Validates the settings of a request.
     ///
     /// # Errors
@@ -259,6 +267,7 @@ impl MachineSettings {
             offline_egress: None,
             volumes: Vec::new(),
             written_volumes: Vec::new(),
+            awaits_variables: false,
             private_addresses: Arc::default(),
             reservation: None,
             plug: Arc::default(),

@@ -115,8 +115,11 @@ impl Templates {
         let call = peers::templates().by(caller);
         let (list, responses) = tokio::join!(self.list_templates(caller, false), member.call_others(&call, LIST_TIMEOUT));
         let state = member.consensus.stale();
-        let others =
-            responses.into_iter().map(|(node, list)| (name_of(&state, node), list.ok().map(|list| list.templates))).collect();
+        let mut lists: std::collections::BTreeMap<NodeId, _> =
+            member.lost_others().into_iter().map(|node| (node, None)).collect();
+        lists.extend(responses.into_iter().map(|(node, list)| (node, list.ok().map(|list| list.templates))));
+        let others = lists.into_iter().map(|(node, templates)| (name_of(&state, node), templates)).collect();
+
         // A node may hold a template in memory without having its file.
         let mut in_memory = Vec::new();
         for ((tenant, name), digest) in

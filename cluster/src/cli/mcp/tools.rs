@@ -277,8 +277,9 @@ impl Tools<'_> {
     async fn list(&self) -> Result<Value, CliError> {
         let client = &self.context.client;
         let templates = client.list_templates().await?.value.templates;
-        let running = client.list_machines(&MachinesQuery::default()).await?.value.machines;
-        let running: Vec<_> = running
+        let listed = client.list_machines(&MachinesQuery::default()).await?.value;
+        let running: Vec<_> = listed
+            .machines
             .iter()
             .map(
                 |of| json!({ "id": of.id, "name": of.name, "template": of.template, "parent": of.parent, "labels": of.labels }),
@@ -288,9 +289,13 @@ impl Tools<'_> {
             Ok(answer) => as_json(&answer)?["machines"].take(),
             Err(error) => error.body().message.into(),
         };
-        Ok(
-            json!({ "templates": templates.iter().map(|of| &of.name).collect::<Vec<_>>(), "running": running, "paused": paused }),
-        )
+
+        let templates: Vec<_> = templates.iter().map(|of| &of.name).collect();
+        let mut result = json!({ "templates": templates, "running": running, "paused": paused });
+        if let Some(node) = listed.unheard.iter().chain(&listed.lost).next() {
+            result["incomplete"] = format!("node {node} did not respond; its machines are not listed").into();
+        }
+        Ok(result)
     }
 
     async fn branch(
@@ -344,7 +349,12 @@ impl Tools<'_> {
         if kept.parent.is_none() || kept.ended.is_some() {
             return Err(invalid_arguments(format!("{machine} is not a running child of a branch")));
         }
-        let all = client.list_machines(&MachinesQuery::default()).await?.value.machines;
+        let listed = client.list_machines(&MachinesQuery::default()).await?.value;
+        if let Some(node) = listed.unheard.first() {
+            let message = format!("node {node} did not respond, and may run other children of the branch");
+            return Err(CliError::refused("NO_ANSWER", message, "retry the request"));
+        }
+        let all = listed.machines;
         // A move, a resume or a rollback gives a child another image, but not another branch.
         let branch_of = async |id: MachineId| {
             let events = client.history(&id.to_string()).await.ok()?.value.events;

@@ -254,11 +254,6 @@ async fn fork(source: &str, arguments: &super::Arguments, has_program: bool, con
         ..ForkRequest::of(ForkSource::Template(template))
     };
     let answer = context.client.fork(&request).await?;
-    if !has_program && !arguments.env.is_empty() {
-        stderr_line!(
-            "warning: programs that the template had already started do not see --env; name the program to start it anew"
-        );
-    }
     Ok(Started { answer, command })
 }
 

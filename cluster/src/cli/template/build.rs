@@ -46,7 +46,8 @@ Examples:
   docker save nginx:alpine -o nginx.tar && farfork template build nginx --rootfs nginx.tar --ready 'wget -qO- localhost'
   farfork template build web --rootfs ./web.ext4 --warm 'httpd -p 80' --ready 'wget -qO- localhost'
   farfork template build py --rootfs python --ram 256MiB --main 'python3 /usr/lib/farfork/main.py json'
-  farfork template build pandas --from py --network --warm 'pip install pandas'")]
+  farfork template build slim --rootfs docker://python:3.13-slim
+  farfork template build pandas --from slim --network --warm 'pip install pandas'")]
 pub(super) struct Arguments {
     /// Name of the template
     #[arg(value_parser = full_name)]

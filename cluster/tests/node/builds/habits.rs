@@ -31,7 +31,7 @@ fn completions(node: &Node, words: &[&str]) -> String {
 #[test]
 fn real_container_image_is_run_built_on_and_named_as_in_docker() {
     let (images, node, work) = (Images::start(false), linux::node(&[]), tempfile::tempdir().unwrap());
-    let config = json!({"User": "nobody", "WorkingDir": "/tmp", "Cmd": ["sh", "-c", "touch /tmp/started; exec sleep 999"]});
+    let config = json!({"User": "nobody", "WorkingDir": "/tmp", "Cmd": ["sh", "-c", "echo $A >/tmp/started; exec sleep 999"]});
     let image = images.push("app", "one", config);
     let run = |line: &[&str]| output(CliOutput::of(node.command(line).current_dir(work.path()).output().unwrap()));
 
@@ -51,6 +51,13 @@ fn real_container_image_is_run_built_on_and_named_as_in_docker() {
         assert!(said.code == Some(127) && said.out.is_empty() && said.err.contains("/no/such/server"), "{said:?}");
     }
     assert!(node.machines().is_empty());
+
+    // The image's command is restarted with the variables of a fork, but not with those of a branch.
+    run(&["run", "--name", "own", "--ram", "128MiB", "-e", "A=given", "-d", &image]);
+    linux::in_time("the command has its variable", || node.cli(&["exec", "own", "cat", "/tmp/started"]).out == "given\n");
+    run(&["branch", "own", "-q", "--name", "copy", "-e", "A=other"]);
+    assert_eq!(run(&["exec", "copy", "sh", "-c", "sleep 0.5; cat /tmp/started"]), "given\n");
+    run(&["rm", "copy", "own"]);
 
     run(&["run", "--name", "a", "--ram", "128MiB", "-e", "A=b", "-d", &image, "sleep", "999"]);
     let id = run(&["branch", "a", "-q", "--name", "b", "-e", "C=d"]);

@@ -180,6 +180,14 @@ fn cells_keep_their_positions() {
 
     node.json(&["pause", "box"]);
     check("ls --paused", "MACHINE|NAME|TEMPLATE|STATE|ON NODES|AGE|LABELS", "*|box|warm|paused|node-0|*|a=b");
+    check("ls --all --label a=b", current, "*|box|warm|paused|-|*|-");
+    check("ls --all --label a=b --wide", &wide, "*|box|warm|paused|-|*|-|default|-|-|-|-|a=b");
+
+    // A paused machine takes its place on a page.
+    node.json(&["fork", "warm", "--label", "a=b"]);
+    let page = node.json(&["ls", "--all", "--label", "a=b", "--limit", "1"]);
+    assert!(page["paused"][0]["name"] == "box" && page["next"] == page["paused"][0]["id"], "{page}");
+    assert!(page["machines"][0].is_null(), "{page}");
 }
 
 /// Reads the source, so that a new table, or one that is rarely printed, cannot be overlooked.

@@ -149,6 +149,12 @@ fn real_persistent_volume_has_one_writer_and_survives_a_crash() {
     let job = node.cli(&["run", BASE.name, "-n", "1", "--volume", "home:/h", "--", "sh", "-c", "echo two >>/h/log"]);
     assert_eq!(job.code, Some(0), "{job:?}");
 
+    // A task that may have written to it is not repeated.
+    let crashed = node.cli(&["run", BASE.name, "-n", "1", "--volume", "home:/h", "--", "sh", "-c", "sync; poweroff -f"]);
+    assert!(crashed.code == Some(5) && crashed.out.contains("is not retried"), "{crashed:?}");
+    assert!(crashed.out.contains(r#""attempt":0"#), "{crashed:?}");
+    super::in_time("the volume is free", || listed(node)["writer"].is_null());
+
     // A reader gets what has been flushed, by replaying the journal for itself.
     let second = mount(node, "home:/h", 1);
     let append = |text: &str| format!("echo {text} | dd of=/h/{text} conv=fsync; echo {text} >>/h/log; sync /h/log");

@@ -153,7 +153,17 @@ If the reader closes standard output, as `head` does, the exit code depends on w
 | the results of `run` and `job attach`, or of `job results` with `--results` or `--files` | 141; the job keeps running |
 | a program's output | the program's code if it has failed by then, otherwise 141 |
 
-A listing that lacks an unresponsive node exits with 0. It names the node in a warning, or in the JSON field `unheard`.
+A listing that lacks a node prints its other rows, names the node in a warning, and exits with 5:
+
+| listing | the node in its JSON |
+|---|---|
+| `ls`, `network ls` | in `unheard`, or in `lost` once the cluster has declared it lost |
+| `tree` | in the same fields of an additional last element |
+| `template ls`, `usage` | in `unheard` |
+| `top --once` | in `troubles` |
+| `events --no-follow` | in an event `events.missed` with the reason `UNREACHABLE` |
+
+`ls --all` adds the field `paused` to the API's response. If it cannot list the paused machines, it adds `paused_error` and exits with 5.
 
 ";
 

@@ -104,7 +104,9 @@ fn serve_one<'a>(
             Ok(found) => send(stream, &FromAgent::Gated { found }),
             Err(error) => send(stream, &failed("closing the gate", &error)),
         },
-        ToAgent::Exec(program) => exec::run(guest, stream, inbox.as_ref(), &program),
+        ToAgent::Exec(program) => {
+            exec::run(guest, stream, inbox.as_ref(), &super::random::with_hooks_in_template(guest, program))
+        }
         ToAgent::ExecAsImage(program) => exec::run_as_image(guest, stream, inbox.as_ref(), program),
         ToAgent::NameSession(name) => match guest.controls.open(name) {
             Ok(opened) => {
@@ -136,7 +138,8 @@ fn serve_one<'a>(
         ToAgent::GetSparse { path } => files::get(stream, &path, files::SPARSE),
         ToAgent::GetLinked { path } => files::get(stream, &path, files::LINKED),
         ToAgent::Spawn(spawn) => programs::spawn(guest, stream, spawn),
-        ToAgent::Show(which) => programs::show(guest, stream, &which),
+        ToAgent::Show(which) => programs::show(guest, stream, &which, false),
+        ToAgent::Replay(which) => programs::show(guest, stream, &which, true),
         ToAgent::Workload(request) => workload::serve(guest, stream, request),
         ToAgent::Programs => programs::list(guest, stream),
         ToAgent::Tell { which, what } => programs::tell(guest, stream, &which, what),

@@ -165,7 +165,8 @@ impl Networks {
         }
 
         let unheard = survey.silent.iter().map(|node| name_of(&state, *node)).collect();
-        Ok(NetworksAnswer { networks: networks.into_values().collect(), unheard })
+        let lost = self.local.member()?.lost_others().into_iter().map(|node| name_of(&state, node)).collect();
+        Ok(NetworksAnswer { networks: networks.into_values().collect(), unheard, lost })
     }
 
     /// Removes a network that has no members.

@@ -7,6 +7,7 @@ use std::time::{Instant, SystemTime};
 use api::wire::{Egress, History, Inheritance, Lifecycle, Purpose, Terms};
 use identity::clock::unix_ms;
 use parking_lot::RwLock;
+use types::time::microseconds;
 use types::{Digest, FullName, ImageId, MachineId, Name, Secret, Tenant};
 use uuid::Uuid;
 
@@ -28,6 +29,8 @@ pub struct Machine {
     pub parent: Option<MachineId>,
     /// Time of the fork.
     pub created: SystemTime,
+    /// Whether `forked` and `readiness` describe the machine's fork, or a later operation.
+    pub start: Start,
     /// Limit on the machine's private memory in bytes, if any.
     pub limit_bytes: Option<u64>,
     /// Bytes of RAM that held data at its fork. Only a machine with a limit has this.
@@ -88,7 +91,31 @@ pub struct Machine {
     pub exit: Option<Exit>,
 }
 
+/// The operation that has started a machine's current worker.
+#[derive(Clone, Copy, Debug)]
+pub enum Start {
+    /// The machine's fork.
+    Fork,
+    /// A resume, a move, a rollback or an adoption.
+    Later {
+        /// [`Record::ready_us`] from before that operation.
+        fork_ready_us: Option<u64>,
+    },
+}
+
 impl Machine {
+    /// Returns the time from the start of the machine's fork until it was ready, in microseconds, if that is known.
+    #[must_use]
+    pub fn ready_us(&self) -> Option<u64> {
+        match self.start {
+            Start::Fork => {
+                let ready = self.readiness.as_ref().map_or(self.forked.times.first, |readiness| readiness.after);
+                Some(microseconds(ready))
+            }
+            Start::Later { fork_ready_us } => fork_ready_us,
+        }
+    }
+
     /// Returns whether the machine has a worker that is not being killed. An operation may be in progress.
     #[must_use]
     pub fn is_live(&self) -> bool {
@@ -112,6 +139,7 @@ impl Machine {
             terms: (*self.terms).clone(),
             secret: self.secret.clone(),
             created_unix_ms: unix_ms(self.created),
+            ready_us: self.ready_us(),
             ends_unix_ms: self.ends_unix_ms(),
             limit_bytes: self.limit_bytes,
             memory_bytes: self.class.memory().bytes(),

@@ -22,7 +22,7 @@ use crate::guest::identity::{self, Fork, Identified, Subject};
 use crate::history;
 use crate::metrics;
 use crate::published::{Ports, Published};
-use crate::registry::{Image, Machine, Origin};
+use crate::registry::{Image, Machine, Origin, Start};
 use crate::settings::{MachineSettings, generate_secret};
 use network::{GuestNetwork, Rules};
 
@@ -231,6 +231,7 @@ impl Machines {
             tenant: image.facts.tenant.clone(),
             parent: was.map_or(inheritance.map(|of| of.parent).or(frozen), |was| was.parent),
             created: was.map_or_else(::identity::clock::wall, |was| UNIX_EPOCH + Duration::from_millis(was.created_unix_ms)),
+            start: was.map_or(Start::Fork, |was| Start::Later { fork_ready_us: was.ready_us }),
             limit_bytes: spec.limit_bytes,
             forked_ram_bytes: spec.limit_bytes.and(was.and_then(|was| was.forked_ram_bytes).or(Some(image.facts.ram_bytes))),
             claim_bytes,
@@ -333,7 +334,7 @@ impl Machines {
         failures: &mut Vec<(MachineId, NodeError)>,
     ) -> HashMap<MachineId, Vec<String>> {
         let mut warned = HashMap::new();
-        if settings.volumes.is_empty() || settings.is_inspection() {
+        if settings.volumes.is_empty() || settings.is_inspection() || settings.awaits_variables {
             return warned;
         }
         let ids = std::mem::take(running);

@@ -16,8 +16,15 @@ use crate::sandbox::VARIABLES;
 use crate::trees::IDENTITY_FILES;
 
 /// Paths that the agent adds to a disk, besides [`OWN_FILES`].
-const AGENT_FILES: [&str; 5] =
-    [DISK_STAGING, VARIABLES, "/usr/lib/farfork/main.js", "/usr/lib/farfork/main.py", "/usr/lib/farfork/reseed.node"];
+const AGENT_FILES: [&str; 7] = [
+    DISK_STAGING,
+    VARIABLES,
+    "/usr/lib/farfork/main.js",
+    "/usr/lib/farfork/main.py",
+    "/usr/lib/farfork/reseed.js",
+    "/usr/lib/farfork/reseed.node",
+    "/usr/lib/farfork/sitecustomize.py",
+];
 /// Directories that are left out unless the image has other files in them.
 const OWN_DIRECTORIES: [&str; 3] = ["/etc/farfork", "/lost+found", "/usr/lib/farfork"];
 const RESOLVER: &str = "/etc/resolv.conf";
