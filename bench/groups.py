@@ -125,7 +125,7 @@ def temporary_cluster(program: Path) -> Iterator[str]:
         try:
             yield nodes[0]["socket"]
         finally:
-            subprocess.run([str(program), "down", *data], env=environment, check=True, stdout=subprocess.DEVNULL)
+            subprocess.run([str(program), "down", "--kill", *data], env=environment, check=True, stdout=subprocess.DEVNULL)
 
 
 def report(rows: dict[str, Samples]) -> None:

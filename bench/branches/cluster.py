@@ -242,7 +242,7 @@ def start_nodes(options: Setup, node_count: int, node_flags: Sequence[str] = ())
                 print(f"log of {node['name']}:", *Path(node["log"]).read_text().splitlines()[-10:], sep="\n  ", file=sys.stderr)
             raise
         finally:
-            program.run("down", "--data", data)
+            program.run("down", "--kill", "--data", data)
 
 
 def memory_flags(guest: Guest, node_count: int) -> list[str]:

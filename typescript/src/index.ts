@@ -5,6 +5,7 @@ export type { BuildOptions, DeriveOptions, Login, SourceOptions } from "./builds
 export { Client } from "./client.js";
 export type { ForkOptions, PrepareOptions, SecretOptions, UsageOptions } from "./client.js";
 export { CommandError, ConflictError, FarforkError, IncompleteError } from "./errors.js";
+export { IncompleteResultsError } from "./job.js";
 export type { EventsOptions } from "./events.js";
 export { Group } from "./group.js";
 export type { CopyOptions } from "./group.js";

@@ -123,8 +123,12 @@ impl Location {
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
     let progress = Progress::start("copying".to_owned());
     let outcome = match (arguments.from, arguments.to) {
-        (Location::Local(from), Location::Guest { id, path }) => put(&from, &id, path, context).await?,
-        (Location::Guest { id, path }, Location::Local(to)) => get(&id, path, to, context).await?,
+        (Location::Local(from), Location::Guest { id, path }) => {
+            guest::explained(&id, context, put(&from, &id, path, context)).await?
+        }
+        (Location::Guest { id, path }, Location::Local(to)) => {
+            guest::explained(&id, context, get(&id, path, to, context)).await?
+        }
         _ => {
             return Err(CliError::Usage {
                 message: "exactly one of source and destination must be in a machine".to_owned(),

@@ -47,6 +47,10 @@ pub struct Arguments {
 }
 
 pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitCode, CliError> {
+    guest::explained(&arguments.id, context, evaluate(&arguments, context)).await
+}
+
+async fn evaluate(arguments: &Arguments, context: &Context) -> Result<ExitCode, CliError> {
     let mut interrupts = signal(SignalKind::interrupt()).map_err(CliError::Runtime)?;
     let start = async {
         let mut guest = guest::connect(&arguments.id, context).await?;

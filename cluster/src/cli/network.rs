@@ -114,7 +114,8 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     match arguments.command {
         Command::Create { name, internal, quiet } => {
             let answer = context.client.create_network(&name, &CreateNetworkRequest { is_internal: internal }).await?;
-            print_networks(&answer.raw, std::slice::from_ref(&answer.value), quiet, context).await
+            print_networks(&answer.raw, std::slice::from_ref(&answer.value), quiet, context).await?;
+            Ok(types::ExitCode::Ok.into())
         }
         Command::Ls { quiet } => {
             let answer = context.client.networks().await?;
@@ -176,7 +177,7 @@ async fn networks_of(machine: &str, given: &str, context: &Context) -> Result<(N
     }
 }
 
-async fn print_networks(raw: &[u8], networks: &[Network], quiet: bool, context: &Context) -> Result<ExitCode, CliError> {
+async fn print_networks(raw: &[u8], networks: &[Network], quiet: bool, context: &Context) -> Result<(), CliError> {
     // The lookup also finds the caller's tenant, which decides how names are written. So it runs even without members.
     let members = networks.iter().flat_map(|network| &network.members);
     let nodes = NodeNames::resolve(context, members.map(|member| member.node).chain([None])).await;
@@ -185,7 +186,7 @@ async fn print_networks(raw: &[u8], networks: &[Network], quiet: bool, context: 
         true => ids(networks.iter().map(|network| shown_name(network, &nodes))),
         false => to_table(networks, &nodes),
     })?;
-    Ok(types::ExitCode::Ok.into())
+    Ok(())
 }
 
 /// Calls `remove` for each name, and prints the results. A refusal does not stop the other removals.

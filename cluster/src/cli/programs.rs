@@ -122,7 +122,7 @@ pub(crate) async fn attach(arguments: AttachArguments, context: &Context) -> Res
     };
 
     guest.sender.send(&request).await?;
-    let shown = show(guest, &id, &program, interactive, context).await;
+    let shown = super::guest::explained(&id, context, show(guest, &id, &program, interactive, context)).await;
     shown.map_err(|error| match error {
         CliError::Guest(GuestError::Failed(Failed { errno: ESRCH, .. })) => {
             GuestError::Refused(format!("no program named {program} is running in the machine (see `farfork ps {id}`)")).into()

@@ -27,6 +27,8 @@ const STDIN_BYTES_MAX: usize = 1 << 20;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time that code gets to finish after it has been interrupted.
 const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for which a closed connection waits for the reason of its machine's end.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 const INPUT_RETRY_DELAY: Duration = Duration::from_millis(20);
 const INPUT_RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 const LIST_BYTES_MAX: usize = 16 << 20;
@@ -87,7 +89,7 @@ impl Programs {
         tokio::spawn(async move {
             let last = tokio::select! {
                 () = std::future::ready(()), if background => Ok(ExecAnswer::default()),
-                exit = relay_program(&mut agent, &sender), if !background => exit.map_err(OperationError::from),
+                exit = relay_program(&mut agent, &sender), if !background => explained(&this.local, id, exit).await,
                 () = sender.closed(), if !background => {
                     let killed = this.tell(id, pid, [ProgramAction::Signal(Signal::KILL.as_raw())]).await;
                     return tracing::debug!(machine = %id, pid, ?killed, "killing a program whose client has disconnected");
@@ -109,6 +111,7 @@ impl Programs {
         let (id, mut agent) = self.agent_of(caller, given).await?;
         let is_interruptible = self.in_time(id, agent.start_evaluation(&request.code, &[]), |_| ErrorCode::Guest).await?;
         let (sender, outputs) = mpsc::channel(1);
+        let local = Arc::clone(&self.local);
         tokio::spawn(async move {
             let mut timed_out = false;
             let interrupting = async {
@@ -125,7 +128,7 @@ impl Programs {
                 result = interrupting => result,
             };
             let last = last.map(|result| Output::Result(EvalAnswer { timed_out, ..result }));
-            sender.send(last.map_err(OperationError::from)).await.unwrap_or_default();
+            sender.send(explained(&local, id, last).await).await.unwrap_or_default();
         });
         Ok(outputs)
     }
@@ -259,6 +262,7 @@ impl Programs {
             Err(GuestError::Failed(failed)) => Err(refusal(code(&failed), &failed)),
             // An agent closes the connection if it does not know a request.
             Err(GuestError::Gone) => {
+                wait_for_exit(&self.local, id).await?;
                 let mut agent = Agent::pipelined(self.locator.agent(self.local.id(), id).await?).await?;
                 tokio::time::timeout(RESPONSE_TIMEOUT, agent.check_revision(OLD_AGENT)).await.map_err(late)??;
                 Err(GuestError::Gone.into())
@@ -284,6 +288,31 @@ impl Programs {
         let mut agent = Agent::pipelined(self.locator.agent(self.local.id(), id).await?).await?;
         send_actions(&mut agent, pid, actions).await
     }
+}
+
+/// Replaces the error of a closed connection with the reason why the machine has ended, if it has.
+async fn explained<T>(local: &LocalNode, id: MachineId, outcome: Result<T, GuestError>) -> Result<T, OperationError> {
+    if matches!(outcome, Err(GuestError::Gone)) {
+        wait_for_exit(local, id).await?;
+    }
+    Ok(outcome?)
+}
+
+/// Fails with the reason of a machine's end. The node learns of that only after the machine's connections have closed.
+async fn wait_for_exit(local: &LocalNode, id: MachineId) -> Result<(), OperationError> {
+    let waiting = async {
+        loop {
+            // A pause, a move and a rollback kill the worker too, but hold the lock until the machine is gone or runs again.
+            let guard = local.lock_machine(id).await;
+            match local.service().machines().known(id) {
+                None => return Ok(()),
+                Some(machine) if machine.exit.is_some() => return local.service().machines().running(id).map(drop),
+                Some(_) => drop(guard),
+            }
+            tokio::time::sleep(crate::POLL_INTERVAL).await;
+        }
+    };
+    Ok(tokio::time::timeout(EXIT_TIMEOUT, waiting).await.unwrap_or(Ok(()))?)
 }
 
 /// Sends actions to a program. Each response has a timeout, but the program may take any time to read its input.

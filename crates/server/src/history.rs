@@ -87,7 +87,8 @@ pub(crate) async fn remove_checkpoint(
 
 /// Saves a checkpoint of a machine, which keeps running
 ///
-/// Requires a cluster, which may have a single node. A machine keeps its newest 32 checkpoints, each for 7 days.
+/// Requires a cluster, which may have a single node. Responds once other nodes have their copies. A machine has at most 32
+/// checkpoints. One with a message stays until it is removed; the others make room for new ones, and usually expire after 7 days.
 #[utoipa::path(
     post,
     path = "/v1/machines/{id}/checkpoint",

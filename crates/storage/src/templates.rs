@@ -629,7 +629,8 @@ impl Templates {
         Ok(())
     }
 
-    /// Creates a template from a machine on this node, which keeps running. The template belongs to the machine's tenant.
+    /// Creates a template from a machine on this node, which keeps running. The template belongs to the machine's tenant. Returns
+    /// once other nodes have their copies.
     ///
     /// # Errors
     /// Fails if the machine is not found, and otherwise like `Self::make_template`.
@@ -648,11 +649,14 @@ impl Templates {
         let name = FullName { tenant, name };
         run_to_completion(async move {
             let named = name.clone();
-            this.make_template(&name, move |service| {
+            let making = this.make_template(&name, move |service| {
                 service.admit_snapshot(id)?;
                 service.snapshot(id, &named).and_then(|_| service.images().template(&named))
-            })
-            .await
+            });
+            let template = making.await?;
+
+            crate::files::wait_for_copies(&this.local, &name).await?;
+            Ok(template)
         })
         .await
     }

@@ -139,10 +139,18 @@ pub(crate) async fn run(arguments: super::Arguments, context: &Context) -> Resul
         never = renew(id, context), if is_removed => match never {},
     };
     let shown = child.name.clone().unwrap_or_else(|| short(id.as_uuid()));
-    if is_removed && matches!(outcome, Err(CliError::Guest(guest::GuestError::Gone))) {
+    if matches!(outcome, Err(CliError::Guest(guest::GuestError::Gone))) {
+        let explained = guest::explained(&id.to_string(), context, std::future::ready(outcome)).await;
+        let has_ended = explained.as_ref().is_err_and(|error| error.body().is_one_of(&[ErrorCode::Ended]));
+
         // Someone may have paused or moved the machine, to keep it.
-        stderr_line!("machine {shown} is not removed now; if it still runs, its lifetime of five minutes ends it");
-    } else if is_removed || arguments.detach && outcome.is_err() {
+        if is_removed && !has_ended {
+            stderr_line!("machine {shown} is not removed now; if it still runs, its lifetime of five minutes ends it");
+        }
+        return explained;
+    }
+
+    if is_removed || arguments.detach && outcome.is_err() {
         match context.client.kill(&KillRequest { ids: vec![id.to_string()], all: false }).await {
             // The kill also writes the last changes to volumes.
             Err(error) if !error.body().is_one_of(&[ErrorCode::Ended]) => return outcome.and(Err(error.into())),

@@ -50,6 +50,34 @@ fn real_machine_over_its_memory_limit_is_killed_and_one_within_it_is_not() {
 }
 
 #[test]
+fn real_commands_that_lose_their_machine_name_the_cause() {
+    let node = node(&[]);
+    provide(&node, ROOMY);
+    let causes = [
+        ("--memory-limit=8MiB", "yes >/dev/shm/data; sleep 600", "OOM"),
+        ("--lifetime=3s", "sleep 600", "lifetime expired"),
+        ("--memory-limit=64MiB", "poweroff -f", "GUEST_SHUTDOWN"),
+    ];
+
+    for (flag, command, cause) in causes {
+        let fork = || only_child(&node.json(&["fork", ROOMY.name, flag]));
+        let body = serde_json::json!({ "command": ["sh", "-c", command] }).to_string();
+        let mut errors = vec![
+            ("exec", super::exec(&node, &fork(), command).err),
+            ("HTTP", node.http("POST", &format!("/v1/machines/{}/exec", fork()), body.as_bytes()).json().to_string()),
+        ];
+        // `run` has no lifetime.
+        if !flag.starts_with("--lifetime") {
+            errors.push(("run", node.cli(&["run", "--rm", flag, ROOMY.name, "sh", "-c", command]).err));
+        }
+
+        for (way, error) in errors {
+            assert!(error.contains(cause), "{way}, {cause}: {error}");
+        }
+    }
+}
+
+#[test]
 fn real_memory_limit_holds_across_pauses_and_moves() {
     let cluster = Cluster::for_linux("limits", 2, 1);
     let node = cluster.node(0);
