@@ -22,7 +22,8 @@ use super::{Context, size};
 /// Save the state of a machine, which keeps running, and print the checkpoint's ID
 ///
 /// A checkpoint has the machine's memory, processes and files, and costs what they have changed. A machine has at most 32.
-/// One with a message stays until it is removed; the others make room for new ones, and usually expire after 7 days. This needs a cluster; a single-node cluster is enough.
+/// One with a message stays until it is removed; the others make room for new ones, and usually expire after 7 days.
+/// This needs a cluster; a single-node cluster is enough.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

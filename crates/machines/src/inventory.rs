@@ -12,6 +12,7 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use membership::background::run_to_completion;
 use membership::directory::DirectoryRequest;
+use membership::forward::lost_others;
 use membership::peers::{self, CallError, TRANSFER_TIMEOUT};
 use membership::{LocalNode, Membership, OperationError};
 use node::service::{Outcome, Service, batch_outcome, check_count};
@@ -124,7 +125,7 @@ impl Machines {
         };
         let (responses, lost) = tokio::join!(broadcast(member, MovesFrom::Replica, list_on), lost);
 
-        let mut answer = MachinesAnswer { lost: member.lost_others(), ..MachinesAnswer::default() };
+        let mut answer = MachinesAnswer { lost: lost_others(member), ..MachinesAnswer::default() };
         // A node may have been declared lost since it was asked.
         answer.lost.retain(|lost| responses.iter().all(|(node, _)| node != lost));
 

@@ -104,20 +104,20 @@ impl Membership {
         others.map(|(id, _)| *id).collect()
     }
 
-    /// Returns the nodes that [`Self::others`] leaves out, except those that have stopped and left no machine behind.
-    #[must_use]
-    pub fn lost_others(&self) -> Vec<NodeId> {
-        let state = self.consensus.stale();
-        let lost = state.nodes.iter().filter(|(id, node)| **id != self.node && node.life == Life::Lost);
-        lost.map(|(id, _)| *id).filter(|id| !self.has_stopped_empty(*id)).collect()
-    }
-
     /// Returns whether a node has completed a stop and left no machine behind, so that its silence hides none.
     #[must_use]
     pub fn has_stopped_empty(&self, node: NodeId) -> bool {
         let state = self.consensus.stale();
         state.nodes.get(&node).is_some_and(|node| Phase::of(node) == Phase::Closed && node.local.machines == 0)
     }
+}
+
+/// Returns the nodes that [`Membership::others`] leaves out, except those that have stopped and left no machine behind.
+#[must_use]
+pub fn lost_others(member: &Membership) -> Vec<NodeId> {
+    let state = member.consensus.stale();
+    let lost = state.nodes.iter().filter(|(id, node)| **id != member.node && node.life == Life::Lost);
+    lost.map(|(id, _)| *id).filter(|id| !member.has_stopped_empty(*id)).collect()
 }
 
 /// Reads a whole response into memory.

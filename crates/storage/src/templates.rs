@@ -15,6 +15,7 @@ use control::state::{HistoryStep, ImageKey, Life};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use membership::background::run_to_completion;
+use membership::forward::lost_others;
 use membership::peers::{self, Call, CallError, Message};
 use membership::placing::name_of;
 use membership::{ClusterError, LocalNode, Membership, OperationError};
@@ -116,7 +117,7 @@ impl Templates {
         let (list, responses) = tokio::join!(self.list_templates(caller, false), member.call_others(&call, LIST_TIMEOUT));
         let state = member.consensus.stale();
         let mut lists: std::collections::BTreeMap<NodeId, _> =
-            member.lost_others().into_iter().map(|node| (node, None)).collect();
+            lost_others(member).into_iter().map(|node| (node, None)).collect();
         lists.extend(responses.into_iter().map(|(node, list)| (node, list.ok().map(|list| list.templates))));
         let others = lists.into_iter().map(|(node, templates)| (name_of(&state, node), templates)).collect();
 

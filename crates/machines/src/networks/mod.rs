@@ -27,6 +27,7 @@ use api::{Caller, ErrorCode, NetworkName};
 use control::State;
 use control::command::{Command, Refusal};
 use control::state::{Life, RecordChange};
+use membership::forward::lost_others;
 use membership::placing::name_of;
 use membership::{ClusterError, LocalNode, OperationError};
 use node::NodeError;
@@ -165,7 +166,7 @@ impl Networks {
         }
 
         let unheard = survey.silent.iter().map(|node| name_of(&state, *node)).collect();
-        let lost = self.local.member()?.lost_others().into_iter().map(|node| name_of(&state, node)).collect();
+        let lost = lost_others(self.local.member()?).into_iter().map(|node| name_of(&state, node)).collect();
         Ok(NetworksAnswer { networks: networks.into_values().collect(), unheard, lost })
     }
 
