@@ -188,6 +188,7 @@ def start_node(options: argparse.Namespace, parent: Path, name: str) -> Iterator
     node = BenchNode(options.farfork.absolute(), directory)
     log = directory / "log"
     flags = [f"--data={directory}/data", f"--socket={node.socket}", f"--cpu={options.cpu}", "--guest-dns=127.0.0.1:5353"]
+    flags.append("--on-stop=kill")
 
     with log.open("w") as output, subprocess.Popen([node.program, "node", *flags, *NODE_FLAGS[name]], stderr=output) as process:
         try:

@@ -61,7 +61,7 @@ fn real_idle_socket_makes_no_requests_for_each_container() {
 
 #[test]
 fn real_containers_and_images_survive_a_restart_and_a_restore() {
-    let Some(mut stage) = Stage::of(1, &[]) else { return };
+    let Some(mut stage) = Stage::of(1, &["--on-stop=preserve"]) else { return };
     let count = "echo >>/own; echo >>/data/runs; echo $(cat /version) $(wc -l </own) $(wc -l </data/runs)";
     let script =
         format!("docker run --name counter -v data:/data box sh -c '{count}'; docker run -d --name web box sleep 999 >&2");
