@@ -22,7 +22,7 @@ from ._builds import (
     template_of,
 )
 from ._compat import Unpack
-from ._errors import Error
+from ._errors import Error, warn
 from ._events import EventCursor
 from ._history import Checkpoint, as_list, parse, parse_all
 from ._http import Endpoint, query, segment
@@ -109,8 +109,7 @@ class BaseClient(ABC, Generic[N, M, G, J]):
     async def _machines(self, label: str | None = None) -> G:
         """Returns the running machines, oldest first. `label` (`name=value` or `name`) selects machines with that label."""
         response = await self._api.call("GET", "/v1/machines" + ("" if label is None else f"?label={segment(label)}"))
-        if unheard := response.get("unheard"):
-            raise Error("NO_ANSWER", f"node {unheard[0]} did not respond with its machines", "retry the request")
+        _check_complete(response)
         return self._new_group(response["machines"])
 
     async def _paused(self) -> G:
@@ -273,8 +272,7 @@ class BaseClient(ABC, Generic[N, M, G, J]):
     async def _networks(self) -> list[Network]:
         """Returns the private networks of the caller's tenants, with their members."""
         response = await self._api.call("GET", "/v1/networks")
-        if unheard := response.get("unheard"):
-            raise Error("NO_ANSWER", f"node {unheard[0]} did not respond with its machines", "retry the request")
+        _check_complete(response)
         return [network_of(row) for row in response["networks"]]
 
     async def _remove_network(self, name: str) -> None:
@@ -483,3 +481,12 @@ def _only(matches: Sequence[Any], given: str) -> Any:
     if len(matches) > 1:
         raise Error("AMBIGUOUS_ID", f"{given} matches {len(matches)} IDs", "give more digits from the end of the ID")
     return matches[0]
+
+
+def _check_complete(listing: Mapping[str, Any]) -> None:
+    """Raises if a listing lacks the machines of a silent node, and warns if it lacks those of a lost one."""
+    if unheard := listing.get("unheard"):
+        raise Error("NO_ANSWER", f"node {unheard[0]} did not respond with its machines", "retry the request")
+
+    for node in listing.get("lost", ()):
+        warn(f"node {node} is lost; its machines are not listed, but may still run")

@@ -74,8 +74,9 @@ export class Client {
 
   /** Returns the running machines, oldest first. `label` (`name=value` or `name`) selects machines with that label. */
   async machines(label?: string): Promise<Machines> {
-    const { machines, unheard } = await this.#api.call("get", "/v1/machines", { query: { label } });
+    const { machines, unheard, lost } = await this.#api.call("get", "/v1/machines", { query: { label } });
     checkHeard(unheard, "machines");
+    warnOfLost(lost);
     return this.#group(machines);
   }
 
@@ -156,8 +157,9 @@ export class Client {
 
   /** Returns the private networks of the caller's tenants, with their members. */
   async networks(): Promise<Schemas["Network"][]> {
-    const { networks, unheard } = await this.#api.call("get", "/v1/networks", {});
+    const { networks, unheard, lost } = await this.#api.call("get", "/v1/networks", {});
     checkHeard(unheard, "machines");
+    warnOfLost(lost);
     return networks;
   }
 
@@ -305,4 +307,8 @@ function atMostOne<T>(matches: T[], given: string): T | undefined {
 
 function checkHeard(unheard: string[] | undefined, what: string): void {
   if (unheard?.length) throw new FarforkError("NO_ANSWER", `node ${unheard[0]} did not respond with its ${what}`, "retry the request");
+}
+
+function warnOfLost(lost: string[] = []): void {
+  for (const node of lost) process.emitWarning(`node ${node} is lost; its machines are not listed, but may still run`, "FarforkWarning");
 }

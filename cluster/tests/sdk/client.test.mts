@@ -45,12 +45,14 @@ async function fakeNode() {
     "/v1/builds": { done: { template: "cache.1", workdir: "/app", user: "app" } },
     "/v1/forks": { children: [], failures: [] },
     "/v1/jobs": { job: { id: "1" } },
+    "/v1/machines": { machines: [], lost: ["7"] },
+    "/v1/networks": { networks: [], lost: ["7"] },
   };
   const refusal = { error: { code: "QUOTA_EXCEEDED", message: "no room", remedy: "" } };
   const server = http.createServer(async (request, response) => {
     const body = Buffer.concat(await request.toArray());
     const end = body.includes("\n") ? body.indexOf("\n") : body.length;
-    fake.requests.push(JSON.parse(body.toString("utf8", 0, end)));
+    if (end) fake.requests.push(JSON.parse(body.toString("utf8", 0, end)));
     fake.context = body.subarray(end + 1);
     response.end(`${JSON.stringify(fake.refusals-- > 0 ? refusal : responses[request.url ?? ""])}\n`);
   });
@@ -460,4 +462,12 @@ test("secrets", async () => {
   assert.deepEqual(await client.secrets(), [stored]);
   await client.removeSecret("typed");
   assert.deepEqual(await client.secrets(), []);
+});
+
+test("a listing warns of a lost node", async () => {
+  using fake = await fakeNode();
+  for (const listing of ["machines", "networks"] as const) {
+    const [[warning]] = await Promise.all([once(process, "warning"), fake.client[listing]()]);
+    assert.match(warning.message, /node 7 is lost/);
+  }
 });

@@ -53,6 +53,10 @@ class FakeHandler(BaseHTTPRequestHandler):
     # Only then does it respond to `Expect: 100-continue`.
     protocol_version = "HTTP/1.1"
 
+    def do_GET(self) -> None:
+        self.wfile.write(b"HTTP/1.1 200 OK\r\n\r\n" + json.dumps({"machines": [], "networks": [], "lost": ["7"]}).encode())
+        self.close_connection = True
+
     def do_POST(self) -> None:
         request, _, context = self.rfile.read(int(self.headers["Content-Length"])).partition(b"\n")
         self.server.requests.append(json.loads(request))
@@ -706,3 +710,9 @@ def test_volumes(tmp_path: Path) -> None:
     assert [result.stdout for result in job.results()] == ["42\n"] * 2
     client.remove_volume("numbers")
     assert client.volumes() == []
+
+
+@pytest.mark.parametrize("listing", ["machines", "networks"])
+def test_listing_warns_of_a_lost_node(fake: FakeNode, listing: str) -> None:
+    with pytest.warns(UserWarning, match="node 7 is lost"):
+        assert not getattr(fake.client, listing)()
