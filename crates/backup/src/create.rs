@@ -5,7 +5,7 @@
 //!
 //! Running machines are not part of that state. They come first, one at a time, so that the cluster needs room for only one image.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use api::ShortId;
@@ -233,20 +233,46 @@ impl Creation<'_> {
         Ok(answer)
     }
 
-    fn copy_running(&self, progress: &mut Progress<'_>) -> Result<RunningMachines, OperationError> {
-        let listed = self.runtime.block_on(self.services.machines.list_running())?;
+    /// Copies the running machines, and those that are resumed meanwhile. Returns them with a state that has all others as paused.
+    fn copy_running(&self, progress: &mut Progress<'_>) -> Result<(RunningMachines, Arc<State>), OperationError> {
         let mut running = RunningMachines::default();
+        let mut before = self.runtime.block_on(self.member.read())?;
+        let listed = self.runtime.block_on(self.services.machines.list_running())?;
         for (node, error) in listed.silent {
             let name = format!("on {}", name_of(&self.member.consensus.stale(), node));
             running.left_out.push((Kind::Machine, name, format!("the node has not listed its machines: {error}")));
         }
 
-        for (id, (record, node)) in listed.machines {
+        // Each machine is copied at most once, so this ends.
+        let mut machines = listed.machines;
+        loop {
+            self.copy_machines(progress, &mut running, machines)?;
+
+            let state = self.runtime.block_on(self.member.read())?;
+            let is_new = |id: &MachineId| !state.paused.contains_key(id) && !running.machines.contains_key(&id.to_string());
+            let resumed: BTreeSet<MachineId> = before.paused.keys().copied().filter(is_new).collect();
+            if resumed.is_empty() {
+                return Ok((running, state));
+            }
+
+            machines = self.runtime.block_on(self.services.machines.list_running())?.machines;
+            machines.retain(|id, _| resumed.contains(id));
+            before = state;
+        }
+    }
+
+    fn copy_machines(
+        &self,
+        progress: &mut Progress<'_>,
+        running: &mut RunningMachines,
+        machines: BTreeMap<MachineId, (MachineRecord, NodeId)>,
+    ) -> Result<(), OperationError> {
+        for (id, (record, node)) in machines {
             self.cancellation.check()?;
             let name = record.name.as_ref().map(ToString::to_string);
             running.machines.insert(id.to_string(), Machine { id, tenant: record.tenant.clone(), name: name.clone() });
 
-            let mut failure = self.copy_machine(progress, &mut running, &record, node)?;
+            let mut failure = self.copy_machine(progress, running, &record, node)?;
             if failure.is_some() {
                 // It may have ended, moved or been paused since it was listed. The state has the paused ones.
                 match self
@@ -254,7 +280,7 @@ impl Creation<'_> {
                     .block_on(self.services.locator.find(id, None))
                     .map(|found| found.and_then(|found| found.node))
                 {
-                    Ok(Some(node)) => failure = self.copy_machine(progress, &mut running, &record, node)?,
+                    Ok(Some(node)) => failure = self.copy_machine(progress, running, &record, node)?,
                     Ok(None) => failure = None,
                     Err(_) => {}
                 }
@@ -264,7 +290,7 @@ impl Creation<'_> {
                 running.left_out.push((Kind::Machine, id.to_string(), format!("{name} could not be saved: {cause}")));
             }
         }
-        Ok(running)
+        Ok(())
     }
 
     /// Copies a running machine, and adds it to `running`. Returns the reason if it cannot be saved or read from the cluster.
@@ -313,10 +339,9 @@ impl Creation<'_> {
         let Unpublished { own: unpublished, mut left_out, silent_voters } = self.unpublished_templates()?;
         // The writers flush first, because their volumes are taken as they are when the machines are saved.
         left_out.extend(self.publish_volumes()?);
-        let running = self.copy_running(progress)?;
+        let (running, mut state) = self.copy_running(progress)?;
         left_out.extend_from_slice(&running.left_out);
 
-        let mut state = self.runtime.block_on(self.member.read())?;
         for round in 1.. {
             let created_unix_ms = now_ms();
             let mut objects = objects::of(&state, created_unix_ms);

@@ -25,9 +25,10 @@ pub(crate) fn with_name(record: &Secret, name: &Name) -> Option<Secret> {
     Some(record.to_string().into())
 }
 
-/// Returns the record as held or released, or `None` if it is invalid.
+/// Returns the record as held or released, or `None` if it is invalid. A restored machine does not expire.
 pub(crate) fn with_hold(record: &Secret, is_held: bool) -> Option<Secret> {
     let mut fields: Map<String, Value> = serde_json::from_str(record.expose()).ok()?;
     fields.insert(IS_HELD.to_owned(), is_held.into());
+    fields.remove("paused_until_unix_ms");
     Some(Value::Object(fields).to_string().into())
 }

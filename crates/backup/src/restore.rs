@@ -143,7 +143,9 @@ impl Restore<'_> {
             Change::Copy(file) => importer.add_copy(&file, &self.open(item).await?).await?,
             Change::Volume(name, record) => importer.add_volume(&name, &self.open(item).await?, record, Uuid::now_v7()).await?,
             Change::Checkpoint(id, record) => {
-                importer.add_checkpoint(id, &self.open(item).await?, record, Uuid::now_v7()).await?
+                let image = self.open(item).await?;
+                self.services.machines.make_room(id, image.tenant(), record.machine).await?;
+                importer.add_checkpoint(id, &image, record, Uuid::now_v7()).await?;
             }
             Change::Paused { id, record, once, is_new, name } => {
                 let image = self.open(item).await?;

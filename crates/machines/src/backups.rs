@@ -7,10 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::ErrorCode;
 use api::rules::BACKUP_MESSAGE;
 use api::wire::{Event, EventKind, History};
 use control::catalog::names;
 use control::state::Checkpoint;
+use membership::forward::lost_others;
 use membership::peers::MachineRequest;
 use membership::{LocalNode, OperationError};
 use node::history;
@@ -70,7 +72,7 @@ pub struct MachineBackups {
 }
 
 impl MachineBackups {
-    /// Lists the machines of all nodes that are not lost, except tasks.
+    /// Lists the machines of all nodes, except tasks.
     ///
     /// # Errors
     /// Fails outside a cluster.
@@ -83,6 +85,11 @@ impl MachineBackups {
                 Err(_) if member.has_stopped_empty(node) => {}
                 Err(error) => running.silent.push((node, error)),
             }
+        }
+
+        for node in lost_others(member) {
+            let error = OperationError::new(ErrorCode::Unreachable, "it is lost", "start that node again, or remove it");
+            running.silent.push((node, error));
         }
         Ok(running)
     }
@@ -139,6 +146,14 @@ impl MachineBackups {
         self.checkpoints.add_checkpoint(checkpoint, name.tenant, owner, NO_HISTORY.to_owned().into()).await?;
         record.history = Some(history);
         Ok(Some(record))
+    }
+
+    /// Makes room for a restored checkpoint, without removing one that is kept.
+    ///
+    /// # Errors
+    /// Fails if only kept checkpoints could make room, or without a quorum.
+    pub async fn make_room(&self, id: Uuid, tenant: &Tenant, machine: Option<MachineId>) -> Result<(), OperationError> {
+        self.checkpoints.make_room(id, tenant, machine).await
     }
 
     /// Removes what [`Self::stage`] has left in the cluster. After a failure, that expires.

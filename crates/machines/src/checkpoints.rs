@@ -283,7 +283,21 @@ impl Checkpoints {
         Ok(())
     }
 
-    /// Records a checkpoint, or the state of a branch or merge. Near a limit, first removes old ones that are not kept.
+    /// Removes old checkpoints that are not kept, if recording this one would reach a limit. The log would drop any.
+    pub(crate) async fn make_room(&self, id: Uuid, tenant: &Tenant, machine: Option<MachineId>) -> Result<(), OperationError> {
+        let state = self.local.member()?.read().await?;
+        let mut dropped = state.histories.merge_states_to_drop(tenant);
+        if !state.histories.checkpoints.contains_key(&id) {
+            dropped.extend(retention::to_rotate(&state, tenant, machine)?);
+        }
+
+        for old in dropped {
+            self.histories.commit_history(HistoryStep::RemoveCheckpoint(old)).await?;
+        }
+        Ok(())
+    }
+
+    /// Records a checkpoint, or the state of a branch or merge.
     pub(crate) async fn add_checkpoint(
         &self,
         id: Uuid,
@@ -291,14 +305,8 @@ impl Checkpoints {
         machine: Option<MachineId>,
         history: Secret,
     ) -> Result<(), OperationError> {
-        let state = self.local.member()?.read().await?;
-        let mut dropped = state.histories.merge_states_to_drop(&tenant);
-        if !state.histories.checkpoints.contains_key(&id) {
-            dropped.extend(retention::to_rotate(&state, &tenant, machine)?);
-        }
-        for old in dropped {
-            self.histories.commit_history(HistoryStep::RemoveCheckpoint(old)).await?;
-        }
+        self.make_room(id, &tenant, machine).await?;
+
         let name = names::checkpoint(&tenant, id);
         self.histories.commit_history(HistoryStep::AddCheckpoint { id, tenant, machine, history }).await?;
         // An image that has had no record for long expires.
