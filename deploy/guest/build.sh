@@ -135,7 +135,8 @@ make_agent() {
     mkdir "$1/tree"
     cp "${CARGO_TARGET_DIR:-$root/target}/for-guest/x86_64-unknown-linux-gnu/guest/farfork-agent" "$1/tree/init"
     mkdir "$1/tree/runtime"
-    cp "$here"/runtime/*.py "$here"/runtime/*.js "$1/tree/runtime"
+    # package.json keeps Node.js from taking the scripts for modules if the image has such a file in its root.
+    cp "$here"/runtime/*.py "$here"/runtime/*.js "$here/runtime/package.json" "$1/tree/runtime"
     # Without a C library, so that it loads into any Node.js.
     cc -shared -fPIC -nostdlib -Os -s -Wall -Werror -o "$1/tree/runtime/reseed.node" "$here/runtime/reseed.c"
     chmod -R u=rwX,go=rX "$1/tree"

@@ -42,8 +42,6 @@ const METADATA_MAX: u64 = 16 << 20;
 const DIRECTORIES_MAX: usize = 1 << 20;
 /// Maximum number of skipped files that are named.
 const SKIPPED_MAX: usize = 1000;
-/// The only extended attributes that a guest may set here. The others grant capabilities or access.
-const ATTRIBUTE_NAMESPACE: &str = "user.";
 
 /// Copy files and directories to or from a machine
 ///
@@ -518,7 +516,7 @@ fn unpack_open(
             continue;
         }
 
-        for attribute in attributes::restore(&mut entry, &path, ATTRIBUTE_NAMESPACE)? {
+        for attribute in attributes::restore(&mut entry, &path, attributes::USER)? {
             outcome.skip(format!("{}: its extended attribute {attribute} cannot be set here", name.display()));
         }
         if kind.is_dir() {

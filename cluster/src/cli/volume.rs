@@ -5,6 +5,7 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use agent::archive::{Accepts, Omission, write_copy};
 use api::client::Parsed;
 use api::wire::{AttachVolumesRequest, CreateVolumeQuery, DetachVolumesRequest, Machine, Volume, VolumeMount, VolumeWriter};
 use clap::{Args, Subcommand};
@@ -187,12 +188,12 @@ fn write_archive(from: &Path, body: &mut impl Write) -> io::Result<()> {
     if !from.metadata()?.is_dir() {
         return copy_archive(File::open(from)?, body);
     }
-    // A builder that is dropped ends its archive, but the request is aborted after an error.
-    let mut archive = tar::Builder::new(body);
-    for path in agent::archive::pack(&mut archive, from.canonicalize()?, ".".into(), true)? {
-        stderr_line!("warning: {} is left out: it is a socket, a pipe or a device", one_line(&path.to_string_lossy()));
+
+    let accepts = Accepts { holes: true, links_and_attributes: true, special_files: true };
+    for Omission { path, .. } in write_copy(body, from.canonicalize()?, ".".into(), accepts)? {
+        stderr_line!("skipped {}: it is a socket", one_line(&path.to_string_lossy()));
     }
-    archive.finish()
+    Ok(())
 }
 
 fn copy_archive(mut archive: impl Read, body: &mut impl Write) -> io::Result<()> {

@@ -6,6 +6,7 @@ use std::io::{self, Read};
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
+use agent::archive::attributes::{self, Attributes, USER};
 use agent::client::GuestError;
 use agent::protocol::{FromAgent, ToAgent};
 
@@ -47,8 +48,9 @@ impl Collection {
             Err(error) => tracing::warn!(%error, "cannot get the list of OOM kills from a task's guest"),
         }
         let limit = payload.output_limit;
+        let is_linked = has_files && guest.capabilities().await?.complete_copies;
         while let Some(path) = payload.outputs.get(self.paths_done) {
-            match get_target(guest, path, limit).await? {
+            match get_target(guest, path, limit, is_linked).await? {
                 Packed::Whole(archive) => keep(log, path, &archive, limit),
                 Packed::Failed(message) => log.note(format!("{path} is not kept: {message}")),
                 Packed::TooLarge(bytes) => too_large(log, path, bytes),
@@ -93,10 +95,10 @@ enum Packed {
 }
 
 /// Like [`get`], but follows a path that is a symbolic link, which the agent packs as a link.
-async fn get_target(guest: &mut Guest, path: &str, limit: u64) -> Result<Packed, GuestError> {
+async fn get_target(guest: &mut Guest, path: &str, limit: u64, is_linked: bool) -> Result<Packed, GuestError> {
     let mut path = PathBuf::from(path);
     for _ in 0..=LINKS_MAX {
-        let packed = get(guest, &path.to_string_lossy(), limit).await?;
+        let packed = get(guest, &path.to_string_lossy(), limit, is_linked).await?;
         let Packed::Whole(archive) = &packed else { return Ok(packed) };
         let Some(target) = link_target(archive) else { return Ok(packed) };
 
@@ -117,8 +119,11 @@ fn link_target(archive: &[u8]) -> Option<PathBuf> {
     first.header().entry_type().is_symlink().then_some(target)
 }
 
-async fn get(guest: &mut Guest, path: &str, limit: u64) -> Result<Packed, GuestError> {
-    guest.sender.send(&ToAgent::Get { path: path.to_owned() }).await?;
+/// Fetches one path, with its hard links, attributes and special files if `is_linked`.
+async fn get(guest: &mut Guest, path: &str, limit: u64, is_linked: bool) -> Result<Packed, GuestError> {
+    let path = path.to_owned();
+    guest.sender.send(&if is_linked { ToAgent::GetLinked { path } } else { ToAgent::Get { path } }).await?;
+
     let (mut archive, mut bytes) = (Vec::new(), 0);
     loop {
         match guest.receiver.receive().await {
@@ -149,7 +154,12 @@ fn keep(log: &Log, path: &str, archive: &[u8], limit: u64) {
     }
     let mut entries = tar::Builder::new(Vec::new());
     match add_all(&mut entries, archive, path, room) {
-        Ok(()) => {
+        Ok(omitted) => {
+            if let Some(first) = omitted.first() {
+                let more = if omitted.len() > 1 { format!(", like {} more", omitted.len() - 1) } else { String::new() };
+                log.note(format!("{first} is not kept: farfork does not copy it to a host{more}"));
+            }
+
             let mut produced = log.lock();
             produced.files.truncate(so_far);
             produced.files.extend_from_slice(entries.get_ref());
@@ -165,26 +175,39 @@ fn too_large(log: &Log, path: &str, bytes: u64) {
 }
 
 /// Copies the files, directories and links of a guest's archive into `kept`, with `path` as their root. Fails if the total
-/// size of `kept`, including earlier entries and file names, would exceed `limit`.
-pub(crate) fn add_all(kept: &mut tar::Builder<Vec<u8>>, archive: &[u8], path: &str, limit: u64) -> io::Result<()> {
+/// size of `kept`, including earlier entries and file names, would exceed `limit`. Returns what it has left out.
+pub(crate) fn add_all(kept: &mut tar::Builder<Vec<u8>>, archive: &[u8], path: &str, limit: u64) -> io::Result<Vec<String>> {
     let plain = |path: &Path| path.components().filter(|part| matches!(part, Component::Normal(_))).collect::<PathBuf>();
     let parent = plain(Path::new(path).parent().unwrap_or(Path::new("")));
     // The archive of a link's target has that target's name.
     let root = parent.join(Path::new(path).file_name().unwrap_or(OsStr::new("root")));
+    let below_root = |name: &Path| root.components().chain(plain(name).components().skip(1)).collect::<PathBuf>();
 
+    let mut omitted = Vec::new();
     for entry in tar::Archive::new(archive).entries()? {
         let mut entry = entry?;
         let mut header = entry.header().clone();
-        let mut at = root.clone();
-        at.extend(plain(&entry.path()?).components().skip(1));
+        let at = below_root(&entry.path()?);
         let kind = header.entry_type();
+        if kind.is_fifo() || kind.is_character_special() || kind.is_block_special() {
+            omitted.push(format!("the pipe or device /{}", at.display()));
+            continue;
+        }
         if !(kind.is_file() || kind.is_dir() || kind.is_symlink() || kind.is_hard_link()) {
             return Err(io::Error::other(format!("{} is not a regular file, directory or link", at.display())));
         }
+
+        // The other namespaces grant rights, as the bits below do.
+        let all = attributes::of_entry(&mut entry)?;
+        let (own, others): (Attributes, Attributes) = all.into_iter().partition(|(name, _)| name.starts_with(USER.as_bytes()));
+        let describe = |name: &Vec<u8>| format!("the attribute {} of /{}", String::from_utf8_lossy(name), at.display());
+        omitted.extend(others.keys().map(describe));
+        attributes::append(kept, &own)?;
+
         // Clear the setuid, setgid and sticky bits, so that unpacking the archive grants no privileges.
         header.set_mode(header.mode().unwrap_or(0o644) & 0o777);
         if let Some(link) = entry.link_name()? {
-            let link = link.into_owned();
+            let link = if kind.is_hard_link() { below_root(&link) } else { link.into_owned() };
             kept.append_link(&mut header, at, link)?;
         } else {
             let mut contents = Vec::new();
@@ -200,5 +223,5 @@ pub(crate) fn add_all(kept: &mut tar::Builder<Vec<u8>>, archive: &[u8], path: &s
             return Err(io::Error::other("its archive is larger than the limit"));
         }
     }
-    Ok(())
+    Ok(omitted)
 }

@@ -109,6 +109,11 @@ async fn put(guest: &mut Guest, directory: &str, archive: &[u8]) -> Result<Optio
     guest.sender.send_data(archive).await?;
     match guest.round_trip(&ToAgent::DataEnd).await {
         Ok(FromAgent::Done) => Ok(None),
+        // A part of a file is missing.
+        Ok(FromAgent::Warning(message)) => {
+            while let FromAgent::Warning(_) = guest.receiver.receive().await? {}
+            Ok(Some(Failed { message, errno: 0 }))
+        }
         Err(GuestError::Failed(failed)) => Ok(Some(failed)),
         Ok(_) => Err(GuestError::Unexpected),
         Err(error) => Err(error),

@@ -64,6 +64,9 @@ impl Outputs {
             if task.is_some_and(|task| task >= tasks) && entry.path().is_dir() {
                 return Err(JobError::OtherTask { path: entry.path(), tasks });
             }
+            if task.is_some_and(|task| task < tasks) && !super::fetch::is_replaceable(&entry.path()) {
+                return Err(JobError::NotADownload { path: entry.path() });
+            }
         }
         Ok(())
     }
@@ -371,6 +374,9 @@ mod tests {
 
         to.check_no_other_tasks(3).unwrap();
         assert!(matches!(to.check_no_other_tasks(2), Err(JobError::OtherTask { .. })));
+
+        std::fs::write(at.path().join("2/own"), "").unwrap();
+        assert!(matches!(to.check_no_other_tasks(3), Err(JobError::NotADownload { .. })));
     }
 
     #[test]

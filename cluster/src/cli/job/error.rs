@@ -53,6 +53,8 @@ pub enum JobError {
     Missing { job: Uuid, missing: u32 },
     #[error("{} looks like the files of an earlier job's task, but this job has only {tasks} tasks", path.display())]
     OtherTask { path: PathBuf, tasks: usize },
+    #[error("a task's files would replace {}, which is not marked as an earlier download", path.display())]
+    NotADownload { path: PathBuf },
     #[error("cannot write {}: {source}", path.display())]
     Write { path: PathBuf, source: io::Error },
 }
@@ -88,6 +90,7 @@ impl CommandError for JobError {
                 format!("retry with `farfork job results {job}`; `farfork job show {job}` has details")
             }
             Self::OtherTask { .. } => "remove the earlier job's files, or give --files another directory".to_owned(),
+            Self::NotADownload { .. } => "move it away, or give --files another directory".to_owned(),
             Self::Write { .. } => "choose a path that this user may write to, on a disk with free space".to_owned(),
         }
     }

@@ -7,7 +7,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use agent::archive::unpack_entry;
+use agent::archive::{attributes, unpack_stripped};
+use rustix::fs::XattrFlags;
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, JoinSet};
 use uuid::Uuid;
@@ -24,6 +25,8 @@ const CONCURRENCY: usize = 4;
 const ARCHIVE_MAX: usize = 64 << 20;
 /// Maximum number of failures to print.
 const SHOWN_MAX: usize = 10;
+/// The extended attribute of each directory that a download has made. Unlike a file, it adds nothing to what programs list.
+const DOWNLOAD_MARK: &str = "user.farfork.download";
 
 /// Fetches files in the background.
 pub(super) struct Fetcher {
@@ -111,8 +114,17 @@ async fn fetch(client: &Client, job: Uuid, header: ResultHeader, into: PathBuf, 
     Ok(unpacked.map_err(|source| JobError::Write { path: into, source })?)
 }
 
+/// Returns whether a download may replace what is at a path: nothing, an empty directory, or an earlier download.
+pub(super) fn is_replaceable(path: &Path) -> bool {
+    let is_marked = rustix::fs::lgetxattr(path, DOWNLOAD_MARK, &mut [0_u8; 1][..]).is_ok();
+    is_marked || path.symlink_metadata().is_err() || path.read_dir().is_ok_and(|mut entries| entries.next().is_none())
+}
+
 /// Replaces a task's directory with the contents of an archive, or removes it if there is no archive.
 fn replace(archive: &[u8], directory: &Path) -> io::Result<()> {
+    if !is_replaceable(directory) {
+        return Err(io::Error::other("it exists, and is not an earlier download"));
+    }
     if archive.is_empty() {
         return remove(directory);
     }
@@ -124,6 +136,8 @@ fn replace(archive: &[u8], directory: &Path) -> io::Result<()> {
         return remove(&staging).and(Err(error));
     }
 
+    // On a file system without attributes, the next download is refused.
+    let _ = rustix::fs::lsetxattr(&staging, DOWNLOAD_MARK, b"1", XattrFlags::empty());
     remove(directory)?;
     fs::rename(&staging, directory)
 }
@@ -171,20 +185,26 @@ fn unpack(archive: &[u8], into: &Path) -> io::Result<()> {
         // Unpack directory entries last, because files cannot be created in a directory once its read-only mode is applied.
         if kind.is_dir() {
             directories.push(entry);
-        } else if is_plain && !unpack_entry(&mut entry, into)? {
-            return Err(outside());
+        } else if is_plain {
+            unpack_with_attributes(&mut entry, into)?;
         }
     }
     for mut directory in directories.into_iter().rev() {
-        if !directory.unpack_in(into)? {
-            return Err(outside());
-        }
+        unpack_with_attributes(&mut directory, into)?;
     }
     Ok(())
 }
 
-fn outside() -> io::Error {
-    io::Error::other("the archive names a file outside of the directory")
+fn unpack_with_attributes(entry: &mut tar::Entry<'_, &[u8]>, into: &Path) -> io::Result<()> {
+    let path = unpack_stripped(entry, into, 0)?;
+    let path = path.ok_or_else(|| io::Error::other("the archive names a file outside of the directory"))?;
+
+    match attributes::restore(entry, &path, attributes::USER)?.first() {
+        Some(name) => {
+            Err(io::Error::other(format!("{}: its extended attribute {name} cannot be set", entry.path()?.display())))
+        }
+        None => Ok(()),
+    }
 }
 
 #[cfg(test)]
@@ -222,6 +242,11 @@ mod tests {
 
         replace(&[], &into).unwrap();
         assert_eq!(at.path().read_dir().unwrap().count(), 0);
+
+        fs::create_dir_all(into.join("own")).unwrap();
+        replace(&[], &into).unwrap_err();
+        replace(&archive(b"new", EntryType::Regular, 3, ""), &into).unwrap_err();
+        assert!(into.join("own").exists(), "the user's own directory stays");
     }
 
     #[test]

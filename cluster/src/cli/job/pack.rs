@@ -2,11 +2,11 @@
 //! the same key sends an identical request.
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::FileTypeExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use agent::archive::{Found, Preserve, Walk};
+use agent::archive::{Found, Preserve, Walk, attributes};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
@@ -40,12 +40,33 @@ fn archive(files: &[SentFile]) -> Result<Vec<u8>, CliError> {
     }
 
     let mut builder = tar::Builder::new(Vec::new());
+    let mut first_names = BTreeMap::new();
     // The guest's root directory already exists, so it needs no entry.
     for found in entries.values().filter(|found| !(found.metadata.is_dir() && found.name.as_os_str().is_empty())) {
-        let appended = found.open().and_then(|opened| opened.append(&mut builder, Preserve::Content));
-        appended.map_err(|source| input(&found.path, source))?;
+        append(&mut builder, found, &mut first_names).map_err(|source| input(&found.path, source))?;
     }
     builder.into_inner().map_err(|source| input(Path::new("the archive"), source))
+}
+
+/// Appends a file, or a hard link if `first_names` already has its device and inode.
+fn append<'a>(
+    builder: &mut tar::Builder<Vec<u8>>,
+    found: &'a Found,
+    first_names: &mut BTreeMap<(u64, u64), &'a Path>,
+) -> io::Result<()> {
+    if found.metadata.is_file() && found.metadata.nlink() > 1 {
+        let first = *first_names.entry((found.metadata.dev(), found.metadata.ino())).or_insert(&found.name);
+        if first != found.name {
+            let mut header = found.header(Preserve::Content);
+            header.set_entry_type(tar::EntryType::Link);
+            return builder.append_link(&mut header, &found.name, first);
+        }
+    }
+
+    let mut attributes = attributes::to_copy(&found.path)?;
+    attributes.retain(|name, _| name.starts_with(attributes::USER.as_bytes()));
+    attributes::append(builder, &attributes)?;
+    found.open()?.append(builder, Preserve::Content)
 }
 
 /// Returns the file's path in the archive, relative to the guest's root.

@@ -65,4 +65,18 @@ pub(super) fn check_links(node: &Node, machine: &str) {
     for path in ["kept/0/out/all/motd", "kept/0/out/last"] {
         assert_eq!(fs::read_to_string(here(path)).ok().as_deref(), Some("new\n"), "{path}: {said:?}");
     }
+
+    // Hard links and attributes make the round trip, and a pipe is named.
+    fs::create_dir(here("pair")).unwrap();
+    fs::write(here("pair/a"), "a").unwrap();
+    fs::hard_link(here("pair/a"), here("pair/b")).unwrap();
+    rustix::fs::setxattr(here("pair/a"), "user.score", b"1\n", rustix::fs::XattrFlags::empty()).unwrap();
+    let upload = format!("{}:/in/", here("pair"));
+    let job = ["run", BASE.name, "-n", "1", "--file", &upload, "--keep", "/in/pair", "--files", &kept];
+    let said = node.cli(&[&job[..], &["--", "mkfifo", "/in/pair/pipe"]].concat());
+    assert!(said.code == Some(5) && said.out.contains("/in/pair/pipe is not kept"), "{said:?}");
+
+    let copy = here("kept/0/in/pair/b");
+    assert_eq!(std::os::unix::fs::MetadataExt::nlink(&fs::metadata(&copy).unwrap()), 2);
+    assert_eq!(rustix::fs::getxattr(copy, "user.score", &mut [0; 8][..]), Ok(2));
 }

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use rustix::fs::XattrFlags;
 use rustix::io::Errno;
-use tar::Entry;
+use tar::{Builder, Entry};
 
 /// Linux's limit on the value of an extended attribute, and on the list of their names.
 const BYTES_MAX: usize = 64 << 10;
@@ -18,6 +18,9 @@ const PLAIN_PREFIX: &str = "SCHILY.xattr.";
 const HEX_PREFIX: &str = "FARFORK.xattr.";
 /// Attributes that SELinux and NFS give every file, and that mean nothing elsewhere.
 const NOT_COPIED: [&str; 2] = ["security.selinux", "system.nfs4_"];
+
+/// The namespace of the attributes that grant no rights.
+pub const USER: &str = "user.";
 
 /// The values of a file's extended attributes, by name.
 pub type Attributes = BTreeMap<Vec<u8>, Vec<u8>>;
@@ -48,10 +51,7 @@ pub fn read(path: &Path) -> io::Result<Attributes> {
 /// # Errors
 /// If the entry's headers cannot be read, or the file is gone.
 pub fn restore<R: Read>(entry: &mut Entry<'_, R>, path: &Path, namespace: &str) -> io::Result<Vec<String>> {
-    let mut attributes = Attributes::new();
-    for record in entry.pax_extensions()?.into_iter().flatten().flatten() {
-        attributes.extend(parse_record(record.key_bytes(), record.value_bytes()));
-    }
+    let attributes = of_entry(entry)?;
     if attributes.is_empty() {
         return Ok(Vec::new());
     }
@@ -79,21 +79,40 @@ pub fn restore<R: Read>(entry: &mut Entry<'_, R>, path: &Path, namespace: &str) 
     Ok(refused)
 }
 
-/// Returns the pax records of a file's attributes.
-pub(super) fn records_of(path: &Path) -> io::Result<Vec<(String, Vec<u8>)>> {
+/// Returns the attributes of an archive's entry.
+///
+/// # Errors
+/// If the entry's headers cannot be read.
+pub fn of_entry<R: Read>(entry: &mut Entry<'_, R>) -> io::Result<Attributes> {
+    let records = entry.pax_extensions()?.into_iter().flatten().flatten();
+    Ok(records.filter_map(|record| parse_record(record.key_bytes(), record.value_bytes())).collect())
+}
+
+/// Returns the attributes of a file that a copy of it gets.
+///
+/// # Errors
+/// As for [`read`].
+pub fn to_copy(path: &Path) -> io::Result<Attributes> {
+    let mut attributes = read(path)?;
+    attributes.retain(|name, _| !NOT_COPIED.iter().any(|prefix| name.starts_with(prefix.as_bytes())));
+    Ok(attributes)
+}
+
+/// Writes the attributes of the entry that is appended next.
+///
+/// # Errors
+/// If the archive cannot be written.
+pub fn append<W: Write>(builder: &mut Builder<W>, attributes: &Attributes) -> io::Result<()> {
     let mut records = Vec::new();
-    for (name, value) in read(path)? {
-        if NOT_COPIED.iter().any(|prefix| name.starts_with(prefix.as_bytes())) {
-            continue;
-        }
-        match str::from_utf8(&name) {
+    for (name, value) in attributes {
+        match str::from_utf8(name) {
             Ok(text) if !text.contains(['=', '\n']) && !value.contains(&b'\n') => {
-                records.push((format!("{PLAIN_PREFIX}{text}"), value));
+                records.push((format!("{PLAIN_PREFIX}{text}"), value.clone()));
             }
-            _ => records.push((format!("{HEX_PREFIX}{}", hex::encode(&name)), hex::encode(&value).into_bytes())),
+            _ => records.push((format!("{HEX_PREFIX}{}", hex::encode(name)), hex::encode(value).into_bytes())),
         }
     }
-    Ok(records)
+    builder.append_pax_extensions(records.iter().map(|(key, value)| (key.as_str(), value.as_slice())))
 }
 
 /// Returns the name and the value of an attribute, or `None` for any other record.

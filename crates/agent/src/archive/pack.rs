@@ -160,10 +160,10 @@ fn append_tree<W: Write>(
         }
 
         let opened = found.open().map_err(naming)?;
-        let records = attributes::records_of(&found.path).map_err(naming)?;
+        let attributes = attributes::to_copy(&found.path).map_err(naming)?;
         if accepts.links_and_attributes {
-            builder.append_pax_extensions(records.iter().map(|(key, value)| (key.as_str(), value.as_slice())))?;
-        } else if !records.is_empty() {
+            attributes::append(builder, &attributes)?;
+        } else if !attributes.is_empty() {
             omit(Missing::Attributes);
         }
         opened.append(builder, preserve)?;

@@ -151,9 +151,11 @@ fn sparse_and_special_files_are_refused() {
         header.set_cksum();
         [header.as_bytes().as_slice(), &[0; 1024]].concat()
     };
-    for kind in [tar::EntryType::GNUSparse, tar::EntryType::Char, tar::EntryType::Block, tar::EntryType::Fifo] {
+    add_all(&mut tar::Builder::new(Vec::new()), &archived(tar::EntryType::GNUSparse, 1 << 40), "/x", 1 << 20).unwrap_err();
+    for kind in [tar::EntryType::Char, tar::EntryType::Block, tar::EntryType::Fifo] {
         let mut kept = tar::Builder::new(Vec::new());
-        assert!(add_all(&mut kept, &archived(kind, 1 << 40), "/x", 1 << 20).is_err(), "{kind:?}");
+        assert_eq!(add_all(&mut kept, &archived(kind, 0), "/x", 1 << 20).unwrap(), ["the pipe or device /x"]);
+        assert!(kept.get_ref().is_empty(), "{kind:?}");
     }
     let mut kept = tar::Builder::new(Vec::new());
     add_all(&mut kept, &archived(tar::EntryType::Regular, 0), "/x", 1 << 20).unwrap();

@@ -16,11 +16,12 @@ use crate::sandbox::VARIABLES;
 use crate::trees::IDENTITY_FILES;
 
 /// Paths that the agent adds to a disk, besides [`OWN_FILES`].
-const AGENT_FILES: [&str; 7] = [
+const AGENT_FILES: [&str; 8] = [
     DISK_STAGING,
     VARIABLES,
     "/usr/lib/farfork/main.js",
     "/usr/lib/farfork/main.py",
+    "/usr/lib/farfork/package.json",
     "/usr/lib/farfork/reseed.js",
     "/usr/lib/farfork/reseed.node",
     "/usr/lib/farfork/sitecustomize.py",
