@@ -1,21 +1,22 @@
 //! `farfork kill` and `rm`.
 
+use std::num::NonZeroU32;
 use std::process::ExitCode;
 
 use api::wire::ErrorBody;
 use clap::Args;
-use control::state::Level;
 use futures_util::StreamExt;
 
 use super::Context;
 use super::error::CliError;
 use super::fork::finish_partial;
 use super::names::machine;
-use super::output::{one_line, short};
+use super::node_names::NodeNames;
+use super::output::short;
 use super::progress::Progress;
 use api::ErrorCode;
 use api::client::ClientError;
-use api::wire::{KillAnswer, KillRequest};
+use api::wire::{KillAnswer, KillRequest, MachinesQuery};
 
 /// Maximum number of concurrent requests of `rm`.
 const CONCURRENCY: usize = 16;
@@ -102,12 +103,7 @@ pub(crate) async fn remove(RemoveArguments { ids, force }: RemoveArguments, cont
 
 /// Returns the name of a node that is lost. A machine that no other node knows may be on its disk, or run there behind a partition.
 async fn lost_node(context: &Context) -> Option<String> {
-    // Only admins of all tenants may list the nodes, and a denied request would be written to the audit log.
-    let caller = context.client.whoami().await.ok()?.value;
-    if caller.level != Level::Admin || caller.tenant.is_some() {
-        return None;
-    }
-
-    let nodes = context.client.cluster(true).await.ok()?.value.nodes;
-    nodes.iter().find(|node| node.life == "lost").map(|node| one_line(&node.name))
+    let query = MachinesQuery { limit: Some(NonZeroU32::MIN), ..MachinesQuery::default() };
+    let node = *context.client.list_machines(&query).await.ok()?.value.lost.first()?;
+    Some(NodeNames::resolve(context, std::iter::once(Some(node))).await.get(Some(node)))
 }

@@ -218,9 +218,13 @@ fn has_variable(text: &str, name: &str) -> bool {
 
         let before = before.trim_end_matches(' ');
         let last_word = before.rsplit(|character| !is_word(character)).next().unwrap_or_default();
+        let after = after.trim_start_matches(' ');
+        let begins_statement = before.is_empty() || before.ends_with(['\n', '\t', ';']);
+        let ends_parameter = [",", ")", "|", "=>", "in "].iter().any(|end| after.starts_with(end));
+
         matches!(last_word, "for" | "as" | "lambda" | "const" | "let" | "var")
-            || before.ends_with(['(', ',', '|'])
-            || after.trim_start_matches(' ').starts_with(['=', ','])
+            || begins_statement && after.starts_with(['=', ','])
+            || before.ends_with(['(', ',', '|']) && ends_parameter
     })
 }
 
@@ -296,6 +300,9 @@ mod tests {
             (r#"print(f"index {index} of {names.index(x)}")"#, None),
             (r#"index = {index}; print(f"{name}")"#, None),
             (r#"[f"{literal:index}" for index in "ab"]"#, None),
+            (r#"print(f"index={index}")"#, None),
+            (r#"print(f"task {index}, input {input}")"#, None),
+            (r#"echo "task #{index}"; ./run --index={index}"#, None),
             ("echo costs ${input.price}", None),
         ] {
             assert_eq!(check_unambiguous([text]).err().map(|error| error.name), expected, "{text}");

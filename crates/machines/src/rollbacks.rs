@@ -367,6 +367,12 @@ impl Rollbacks {
             Ok(()) => transition.finish(),
             Err(error) => return self.local.cancel_with(child_transition, error).await,
         }
+
+        if self.checkpoints.exist_for(child.id)
+            && let Err(error) = Box::pin(self.checkpoints.set_ended(&child_guard, true)).await
+        {
+            tracing::warn!(machine = %child.id, %error, "the newest checkpoint of the adopted machine stays until it is removed");
+        }
         self.machines.describe(id).await
     }
 

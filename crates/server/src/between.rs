@@ -26,7 +26,7 @@ use storage::bucket::UnusedRequest;
 use storage::files::ConfirmRequest;
 use storage::references::ReferencesRequest;
 use storage::templates::KeepRequest;
-use storage::volumes::PublishRequest;
+use storage::volumes::{PublishRequest, Writes};
 use tenants::accounts::{Report, Survey};
 use tenants::usage::{CopiesRequest, NodeUsage};
 use types::Digest;
@@ -156,8 +156,12 @@ pub(crate) async fn usage_copies(
 /// Publishes what this node's writer of a volume has flushed.
 pub(crate) async fn publish_volume(
     Shared(app): Shared<App>,
-    JsonBody(PublishRequest(name, writes)): JsonBody<PublishRequest>,
+    JsonBody(request): JsonBody<PublishRequest>,
 ) -> Result<Json<()>, ApiError> {
+    let (name, writes) = match request {
+        PublishRequest::Flushed(name) => (name, Writes::Flushed),
+        PublishRequest::All { name } => (name, Writes::All),
+    };
     Ok(Json(app.services().volumes.publish_volume(&name, writes).await?))
 }
 

@@ -257,6 +257,8 @@ impl Images {
         self.quotas.check_storage_quota(&tenant).await?;
         let full_name = FullName { tenant, name: name.clone() };
         let saved = self.templates.make_template(&full_name, move |service| service.images().save(&id, &name)).await?;
+
+        crate::files::wait_for_copies(&self.local, &full_name).await?;
         Ok(view::image(&saved))
     }
 

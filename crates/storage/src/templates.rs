@@ -656,7 +656,10 @@ impl Templates {
             });
             let template = making.await?;
 
-            crate::files::wait_for_copies(&this.local, &name).await?;
+            // A build can repeat a step whose cache entry is lost.
+            if Kind::of(&name.name) != Kind::Cache {
+                crate::files::wait_for_copies(&this.local, &name).await?;
+            }
             Ok(template)
         })
         .await

@@ -25,6 +25,8 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 const END_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum size of the lines that are held for `tail`.
 const TAIL_BYTES_MAX: usize = 128 << 20;
+/// Number of entries at the log's end in which `tail` looks first.
+const TAIL_ENTRIES_MIN: u64 = 16;
 
 /// The run at whose end a [`Reader`] ends, by its numbers in the record and in the guest. By default it ends at the log's end.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -149,6 +151,7 @@ fn incomplete_log() -> Error {
 }
 
 /// Selects and formats a container's output.
+#[derive(Clone)]
 struct Format {
     is_terminal: bool,
     /// Whether standard output and standard error are wanted, and whether each is in the middle of a line.
@@ -281,8 +284,12 @@ pub(crate) async fn logs(engine: &Arc<Engine>, given: &str, mut call: Call) -> R
     let tail = call.value("tail").and_then(|lines| lines.parse().ok());
     let until = if call.flag("follow") { Until::latest(&container) } else { Until::default() };
     let user = engine.local(&container.id).users.subscribe();
+    let from = match tail {
+        Some(count) => start_of_tail(engine, &container, &format, count).await?,
+        None => 0,
+    };
     let reader =
-        Reader::open(engine, &container, Some(0), if tail.is_some() { Until::default() } else { until }, false).await?;
+        Reader::open(engine, &container, Some(from), if tail.is_some() { Until::default() } else { until }, false).await?;
     let (response, sink, _) = call.streams(format.is_terminal);
     tokio::spawn(async move {
         let left = Duration::from_nanos(format.times.end().saturating_sub(times::now()));
@@ -297,6 +304,31 @@ pub(crate) async fn logs(engine: &Arc<Engine>, given: &str, mut call: Call) -> R
         }
     });
     Ok(response)
+}
+
+/// Returns the number of an entry after which the log has more than `count` lines, so that a long log is not read whole.
+async fn start_of_tail(engine: &Arc<Engine>, container: &Container, format: &Format, count: usize) -> Result<u64> {
+    let end = Reader::open(engine, container, None, Until::default(), false).await?.next;
+    let mut entries = TAIL_ENTRIES_MIN;
+
+    while entries < end {
+        let mut reader = Reader::open(engine, container, Some(end - entries), Until::default(), false).await?;
+        if reader.has_gap {
+            break;
+        }
+
+        let mut format = format.clone();
+        let mut lines = 0;
+        while let Some(output) = reader.next().await {
+            lines += format.lines(&output).iter().filter(|(continues, _)| !continues).count();
+            // The first line of each stream may have begun earlier.
+            if lines >= count.saturating_add(2) {
+                return Ok(end - entries);
+            }
+        }
+        entries = entries.saturating_mul(8);
+    }
+    Ok(0)
 }
 
 async fn print_log(mut reader: Reader, mut format: Format, tail: Option<usize>, until: Until, sink: &Sink) -> Result<()> {

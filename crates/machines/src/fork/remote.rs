@@ -49,8 +49,9 @@ pub(crate) async fn send_to_member(
     node: NodeId,
     request: &ForkRequest,
 ) -> Result<Result<ForkAnswer, ErrorBody>, ClusterError> {
-    // A template's commands may have to stop, and to become ready again on the volumes.
-    let restart = Duration::from_secs(if request.terms.volumes.is_empty() { 0 } else { 180 });
+    // A template's commands may have to stop, and to become ready again with the volumes or variables.
+    let may_restart = !request.terms.volumes.is_empty() || !request.env.is_empty();
+    let restart = Duration::from_secs(if may_restart { 180 } else { 0 });
     let wait = if member.consensus.stale().has_running_jobs() { ROOM_TIMEOUT } else { Duration::ZERO };
     let timeout = timeout_of(request) + wait + restart + copy_timeout(&member.consensus.stale(), node, request);
     match member.call(node, &peers::fork(&labels::encode(request), timeout).by(&caller.0), timeout).await {

@@ -5,8 +5,8 @@ use std::net::Ipv4Addr;
 
 use api::ErrorCode;
 use api::network_name::{of_copy, original_of};
-use api::rules::{SERVICE_LABEL, TEMPLATE_LABEL};
-use api::wire::{Egress, ForkRequest, ForkSource, GroupMember, NetworkJoin, RateLimits, Terms};
+use api::rules::{KEEP_PAUSED_LABEL, SERVICE_LABEL, TEMPLATE_LABEL};
+use api::wire::{AtEnd, Egress, ForkRequest, ForkSource, GroupMember, NetworkJoin, RateLimits, Terms};
 use membership::OperationError;
 use node::registry::Machine;
 use node::service::ForkSpec;
@@ -24,6 +24,9 @@ pub(super) struct Blueprint {
     original: Namesake,
     service_label: Option<String>,
     template: Option<String>,
+    /// If set, a copy that is given a lifetime is paused at its end, and kept for this time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    keep_paused: Option<String>,
     networks: Vec<NetworkJoin>,
     address: Ipv4Addr,
     has_way_out: bool,
@@ -43,6 +46,7 @@ impl Blueprint {
             original: machine.record().namesake(),
             service_label: machine.terms.labels.get(SERVICE_LABEL).cloned(),
             template: machine.terms.template(),
+            keep_paused: machine.terms.labels.get(KEEP_PAUSED_LABEL).cloned(),
             networks: machine.terms.networks.clone(),
             address: machine.private_address?,
             has_way_out: machine.is_connected(),
@@ -81,13 +85,15 @@ impl Blueprint {
     }
 
     fn terms(&self) -> Terms {
-        let labels = [(SERVICE_LABEL, &self.service_label), (TEMPLATE_LABEL, &self.template)];
+        let labels =
+            [(SERVICE_LABEL, &self.service_label), (TEMPLATE_LABEL, &self.template), (KEEP_PAUSED_LABEL, &self.keep_paused)];
         let lists = Egress { allow: self.allow.clone(), deny: self.deny.clone(), ..Egress::default() };
         Terms {
             labels: labels.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value.clone()?))).collect(),
             egress: (lists != Egress::default()).then_some(lists),
             rate_limits: self.rate_limits,
             networks: self.networks.clone(),
+            at_end: if self.keep_paused.is_some() { AtEnd::Pause } else { AtEnd::Kill },
             ..Terms::default()
         }
     }

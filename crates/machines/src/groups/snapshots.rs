@@ -166,6 +166,9 @@ impl GroupSnapshots {
                 stored.is_complete = true;
                 // After an error the record may be complete, so its templates stay.
                 if change_record(&self.local, &name.tenant, key_of(name), Some(&incomplete), Some(stored.encode())).await? {
+                    for template in &templates {
+                        storage::files::wait_for_copies(&self.local, template).await?;
+                    }
                     return Ok(stored.view(name));
                 }
                 unknown(name)

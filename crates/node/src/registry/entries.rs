@@ -217,6 +217,8 @@ pub struct Image {
     pub provisional_digest: Option<Digest>,
     /// Set once a child has shown that the image has no variables of a machine, so that later forks need not look.
     pub lacks_variables: Arc<std::sync::atomic::AtomicBool>,
+    /// Whether the image runs a container image's command, once a child has been asked.
+    pub runs_command: Arc<std::sync::OnceLock<bool>>,
 }
 
 /// The origin of an image.
@@ -247,6 +249,7 @@ impl Image {
             inheritance: None,
             provisional_digest: None,
             lacks_variables: Arc::default(),
+            runs_command: Arc::default(),
         }
     }
 }

@@ -132,10 +132,18 @@ impl Machines {
 
     /// Whether a machine is a fork of a built template that has started its container image's command.
     fn runs_image_command(&self, id: MachineId) -> Result<bool, EngineError> {
-        if !self.known(id).and_then(|machine| machine.readiness).is_some_and(|readiness| readiness.was_gated) {
-            return Ok(false);
-        }
+        let built = self.known(id).filter(|machine| machine.readiness.as_ref().is_some_and(|readiness| readiness.was_gated));
+        let Some(machine) = built else { return Ok(false) };
 
+        let known = self.registry.image(&machine.image.to_string()).map(|image| image.runs_command).unwrap_or_default();
+        if let Some(runs_command) = known.get() {
+            return Ok(*runs_command);
+        }
+        let runs_command = self.ask_for_image_command(id)?;
+        Ok(*known.get_or_init(|| runs_command))
+    }
+
+    fn ask_for_image_command(&self, id: MachineId) -> Result<bool, EngineError> {
         let child = Child { machines: self, id };
         let failed = |error: AgentError| guest_error("setting the variables", &error, &child.console());
         let mut client = BlockingClient::handshake(child.connect()?, MOUNT_TIMEOUT).map_err(failed)?;

@@ -39,10 +39,19 @@ const STALE_LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Asks the node of a volume's writer to publish the volume with this name.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct PublishRequest(pub String, pub Writes);
+#[serde(untagged)]
+pub enum PublishRequest {
+    /// With [`Writes::Flushed`].
+    Flushed(String),
+    /// With [`Writes::All`].
+    All {
+        /// The volume's name.
+        name: String,
+    },
+}
 
 /// The writes of a running machine that a volume must have.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Writes {
     /// Those that the guest has flushed. This needs no guest that responds.
     Flushed,
@@ -64,7 +73,10 @@ impl LocalVolumes {
             None => return Ok(found),
             Some(writer) if writer.node == self.member.node() => self.flush_and_publish(name, writes).await?,
             Some(Writer { node, .. }) => {
-                let call = Call::of(&PublishRequest(name.to_string(), writes));
+                let call = Call::of(&match writes {
+                    Writes::Flushed => PublishRequest::Flushed(name.to_string()),
+                    Writes::All => PublishRequest::All { name: name.to_string() },
+                });
                 self.member.call(node, &call, REQUEST_TIMEOUT).await.map_err(|error| {
                     let node = name_of(&self.member.consensus.stale(), node);
                     ClusterError::VolumeUnavailable { name: name.clone(), node, detail: error.to_string() }
