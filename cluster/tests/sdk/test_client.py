@@ -363,6 +363,8 @@ def test_mcp() -> None:
         assert not (await call("set_networks", machine=joiner, networks=["agents"]))["has_way_out"]
         assert "internal" in (await call("set_networks", fails=True, machine=joiner, networks=["open"]))["message"]
         (copy,) = (await call("branch_network", network="agents"))["copies"]
+        members = [client.machine(member["machine"]).info() for member in copy["members"]]
+        assert "pause" in [member.get("at_end") for member in members]
         assert len((await call("kill_network", network=copy["network"]))["members"]) == 2
         client.machine(joiner).set_networks(["agents"], network=True)
         assert "internet access" in (await call("branch_network", fails=True, network="agents"))["message"]

@@ -32,3 +32,14 @@ pub(crate) fn with_hold(record: &Secret, is_held: bool) -> Option<Secret> {
     fields.remove("paused_until_unix_ms");
     Some(Value::Object(fields).to_string().into())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restored_machine_does_not_expire() {
+        let restored = with_hold(&r#"{"paused_until_unix_ms": 1}"#.to_owned().into(), true).unwrap();
+        assert!(is_held(&restored) && !restored.expose().contains("paused_until"));
+    }
+}

@@ -316,6 +316,7 @@ fn real_backup_names_a_cancelled_job_and_a_volume_whose_nodes_are_down() {
     cluster.wait_for_nodes(1, 1);
     let made = json_with(cluster.node(0), 5, &["backup", work.path().to_str().unwrap()]);
     assert!(names(&made["backup"]["missing"]).contains(&job), "{made}");
+    assert!(names(&made["backup"]["missing"]).contains(&"on node-1"), "the machines of a lost node: {made}");
 
     let restored = json_with(cluster.node(0), 5, &["restore", work.path().to_str().unwrap(), "--only", "volume:data"]);
     assert!(restored["failed"][0]["cause"].as_str().unwrap().contains("latest writes"), "{restored}");

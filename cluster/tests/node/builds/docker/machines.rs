@@ -77,6 +77,11 @@ fn real_containers_and_images_survive_a_restart_and_a_restore() {
     let script = "docker start web; docker exec web cat /note; docker start -a counter; docker rm -f web";
     assert_eq!(stage.sh(0, script), "web\ndraft\none 2 2\nweb\n");
 
+    // Each line is an entry of the log, so the tails lie within, across and beyond the first part that is read.
+    let script = "docker run --name long box sh -c 'for n in $(seq 60); do echo $n; usleep 5000; done' >/dev/null
+        for count in 2 30 99; do docker logs --tail $count long | sed -n '1p;$p' | xargs; done; docker rm long";
+    assert_eq!(stage.sh(0, script), "59 60\n31 60\n1 60\nlong\n");
+
     let place = stage.images.work.path().join("backup").to_str().unwrap().to_owned();
     let passphrase = stage.cluster.passphrase_file().to_str().unwrap().to_owned();
     stage.cluster.node(0).json(&["template", "prune"]);

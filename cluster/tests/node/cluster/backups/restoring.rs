@@ -107,4 +107,17 @@ fn real_running_machine_comes_back_by_its_name() {
     assert_eq!(node.json(&["restore", place])["objects"][0]["detail"], machine.as_str());
     node.json(&["rollback", "work"]);
     assert_eq!(node.machines(), [machine.as_str()]);
+
+    // The backup's checkpoint is one too many for the machine.
+    node.json(&["fork", "app", "--name", "full"]);
+    node.json(&["checkpoint", "full", "--message", "known good"]);
+    for _ in 0..31 {
+        node.json(&["checkpoint", "full"]);
+    }
+    node.json(&["backup", place]);
+    node.json(&["kill", "full"]);
+    node.json(&["restore", place]);
+    node.json(&["rollback", "full"]);
+    let listed = node.json(&["log", "full"])["checkpoints"].to_string();
+    assert!(listed.contains("known good"), "{listed}");
 }
