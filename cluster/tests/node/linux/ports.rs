@@ -77,6 +77,11 @@ fn real_ports_hold_thousands_of_connections_and_pass_half_closes_and_resets() {
         assert_eq!(read_all(&connect(&addresses[2])), Err(ErrorKind::ConnectionReset), "nothing listens");
     }
 
+    // The servers of a branch learn that their clients are gone.
+    let branch = &only_child(&node.json(&["branch", machine]));
+    let established = "grep -c ':1B58 [0-9A-F:]* 01 ' /proc/net/tcp || true";
+    super::in_time("the branch's connections are reset", || sh(&node, branch, established) == "0");
+
     node.json(&["kill", machine]);
     for stream in &open {
         assert_eq!(read_all(stream), Err(ErrorKind::ConnectionReset), "the machine has ended");

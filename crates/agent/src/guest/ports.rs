@@ -4,6 +4,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown};
 use std::os::fd::AsFd;
 
+use tokio::io::Interest;
 use tokio::net::{TcpSocket, TcpStream, UnixStream};
 use tokio::task::JoinSet;
 use vsock::VsockStream;
@@ -30,7 +31,12 @@ pub(super) fn serve(guest: &Guest, stream: &mut VsockStream) -> Result<(), Frame
             relays.spawn(relay(channel, destination, own));
         };
         // Every end of the stream is ordinary: a branch, for one, loses it.
-        let _ = Tunnel::serve(UnixStream::from_std(socket)?, start_relay).await;
+        // A resume resets vsock, which Linux signals as an error alone. That wakes no reader.
+        let errors = UnixStream::from_std(socket.try_clone()?)?;
+        tokio::select! {
+            _ = Tunnel::serve(UnixStream::from_std(socket)?, start_relay) => {}
+            _ = errors.ready(Interest::ERROR) => {}
+        }
         let _ = stream.shutdown(Shutdown::Both);
 
         // Servers may not have read the last data yet.

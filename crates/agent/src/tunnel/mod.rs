@@ -19,6 +19,7 @@ mod tests;
 
 use std::collections::HashMap;
 use std::io;
+use std::mem::DropGuard;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -168,7 +169,7 @@ impl Tunnel {
     }
 }
 
-/// Reads and writes frames until the other side ends the stream, and then closes all connections.
+/// Reads and writes frames until the other side ends the stream or the future is dropped, and then closes all connections.
 async fn run(
     stream: impl AsyncRead + AsyncWrite,
     table: &Mutex<Table>,
@@ -176,23 +177,23 @@ async fn run(
     on_open: impl FnMut(u64, Destination) -> io::Result<()>,
 ) -> io::Result<()> {
     let (reader, writer) = tokio::io::split(stream);
+    let _closing = DropGuard::new(table, |table| {
+        let mut table = table.lock();
+        table.is_closed = true;
+        for flow in table.flows.values() {
+            flow.send_modify(Flow::close);
+        }
+    });
 
     // Only the reader ends the tunnel: after the last write, or a failed one, the other side's last data may still arrive.
     let writing = async {
         let _ = write_frames(writer, queue).await;
         std::future::pending().await
     };
-    let outcome = tokio::select! {
+    tokio::select! {
         outcome = read_frames(reader, table, on_open) => outcome,
         outcome = writing => outcome,
-    };
-
-    let mut table = table.lock();
-    table.is_closed = true;
-    for flow in table.flows.values() {
-        flow.send_modify(Flow::close);
     }
-    outcome
 }
 
 async fn read_frames(
