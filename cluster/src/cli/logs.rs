@@ -15,7 +15,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Print the console output of a machine, which includes that of its background programs
 ///
-/// A node keeps the last 64 KiB, or 4 KiB of a machine that has exited.
+/// A node keeps the last 64 KiB, or 4 KiB of a machine that has exited. The last 4 KiB survive a pause, a move and a rollback.
+/// Exits with 5 if some output is no longer kept.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -38,21 +39,23 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
         });
     }
     let (mut id, mut shown, mut has_answered) = (arguments.id.clone(), Shown::default(), false);
+    let mut code = types::ExitCode::Ok;
     loop {
         let answer = match context.client.machine(&id).await {
             // The machine has been paused.
-            Err(error) if has_answered && error.body().is_one_of(&[api::ErrorCode::NotReady]) => return Ok(ExitCode::SUCCESS),
+            Err(error) if has_answered && error.body().is_one_of(&[api::ErrorCode::NotReady]) => return Ok(code.into()),
             answer => answer?,
         };
         has_answered = true;
         let (dropped_bytes, text) = shown.advance(&answer.value.console);
         if dropped_bytes > 0 {
             stderr_line!("{dropped_bytes} bytes were dropped before this");
+            code = types::ExitCode::Partial;
         }
         // A serial port ends its lines with CRLF.
         context.output.deliver(&answer.raw, || text.replace("\r\n", "\n"))?;
         if !arguments.follow || answer.value.machine.ended.is_some() {
-            return Ok(types::ExitCode::Ok.into());
+            return Ok(code.into());
         }
         // Another machine could take over a name.
         id = answer.value.machine.id.to_string();
@@ -72,7 +75,7 @@ impl Shown {
         // The rest of a line break is still to come.
         let tail = console.tail.trim_suffix('\r');
         let end = console.dropped_bytes + tail.chars().map(width).sum::<u64>();
-        // After a move or a rollback, the console starts anew.
+        // After the loss of its node, a rolled-back machine's console starts anew.
         let from = if end < self.0 { 0 } else { self.0 };
         self.0 = end;
         let mut position = console.dropped_bytes;

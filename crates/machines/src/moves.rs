@@ -475,6 +475,7 @@ impl Moves {
         let freezing = self.local.change(guard, move |service, guard| {
             service.machines().set_published(guard, &[])?;
             let mut record = service.machines().full_record(id)?;
+            record.console = service.machines().console_to_keep(id);
             record.history = Some(history::with_event(&history_in(&record), history::event(EventKind::Move, id, Some(from))));
             spec.settings = MachineSettings::for_move(record.clone(), None)?;
             let offer = service.offer(&spec, allows_provisional)?;

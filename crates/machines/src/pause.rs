@@ -475,10 +475,11 @@ impl Pauses {
             // The saved memory has every write, but a machine that is killed while it is paused leaves only its volumes.
             let _held = machines.hold_volumes(id)?;
             let image = service.stop_and_save(guard)?;
-            Ok((image, machines.known(id).map(|machine| machines.history_of(&machine))))
+            Ok((image, machines.known(id).map(|machine| machines.history_of(&machine)), machines.console_to_keep(id)))
         });
-        let (image, history) = saving.await?;
+        let (image, history, console) = saving.await?;
         record.history = history;
+        record.console = console;
         if let Err(error) = Box::pin(volumes.publish_written(&mut record)).await {
             self.paused.unload(&image).await;
             return Err(error);

@@ -110,11 +110,12 @@ impl Saves {
             SavedMachine::remove(service.images().store(), id)?;
             let image = service.stop_and_save(guard)?;
             service.unload(&image);
-            Ok::<_, NodeError>((image, service.machines().history_of(&machine)))
+            Ok::<_, NodeError>((image, service.machines().history_of(&machine), service.machines().console_to_keep(id)))
         });
-        let (image, history) = saving.await??;
+        let (image, history, console) = saving.await??;
 
         record.history = Some(history);
+        record.console = console;
         self.volumes.local_volumes()?.note_written(&mut record).await?;
         let authority = member.authority_digest();
         let mut saved = SavedMachine { authority, node: member.node(), image, record, was_moving, key: Uuid::now_v7() };

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use api::NetworkName;
 use api::rules::{NAME_LABEL, SERVICE_LABEL};
-use api::wire::{Egress, History, Inheritance, Lifecycle, NetworkJoin, Purpose, RateLimits, Terms, VolumeMount};
+use api::wire::{Console, Egress, History, Inheritance, Lifecycle, NetworkJoin, Purpose, RateLimits, Terms, VolumeMount};
 use parking_lot::Mutex;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use types::volume::{MOUNTS_MAX, PATH_BYTES_MAX};
@@ -160,6 +160,9 @@ pub struct Record {
     /// The machine's history. Lookups and listings leave it out, and older versions did not record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history: Option<History>,
+    /// The end of the machine's console output, at its pause or move.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub console: Option<Console>,
     /// Size of the data in the image of a paused machine, in bytes. Older versions did not record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub saved_bytes: Option<u64>,

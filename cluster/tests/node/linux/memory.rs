@@ -105,6 +105,13 @@ fn real_memory_limit_holds_across_pauses_and_moves() {
         for round in 0..=end.unwrap() {
             assert_eq!((write(&modest, 0).code, renew(&modest, round).code), (Some(0), Some(0)), "moved: {is_moved}");
         }
+
+        super::sh(node, &modest, "echo before >/dev/console");
+        node.json(&["checkpoint", &modest]);
+        assert_eq!(renew(&modest, end.unwrap() + 1).code, Some(0));
+        node.json(&["rollback", &modest]);
+        super::sh(node, &modest, "echo after >/dev/console");
+        in_time("the console has both lines", || node.cli(&["logs", &modest]).out.ends_with("before\nafter\n"));
     }
 }
 

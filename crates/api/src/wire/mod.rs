@@ -213,7 +213,8 @@ pub struct Usage {
 /// Output of a machine on its serial port.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Console {
-    /// Last 64 KiB of the output (4 KiB for a machine that has exited). Bytes that are not valid UTF-8 are replaced.
+    /// Last 64 KiB of the output (4 KiB for a machine that has exited), after the last 4 KiB from before a pause, a move or a
+    /// rollback. Bytes that are not valid UTF-8 are replaced.
     pub tail: String,
     /// Number of older bytes of output that are no longer kept.
     pub dropped_bytes: u64,

@@ -62,7 +62,8 @@ fn save(service: &Service, guard: &MachineGuard, node: types::NodeId) -> Result<
     let image = service.stop_and_save(guard)?;
     service.unload(&image);
 
-    let record = Record { history: Some(service.machines().history_of(&machine)), ..machine.record() };
+    let history = Some(service.machines().history_of(&machine));
+    let record = Record { history, console: service.machines().console_to_keep(id), ..machine.record() };
     let saved =
         SavedMachine { authority: SavedMachine::no_authority(), node, image, record, was_moving: false, key: Uuid::now_v7() };
     saved.write(store)?;

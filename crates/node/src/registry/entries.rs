@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use api::wire::{Egress, History, Inheritance, Lifecycle, Purpose, Terms};
+use api::wire::{Console, Egress, History, Inheritance, Lifecycle, Purpose, Terms};
 use identity::clock::unix_ms;
 use parking_lot::RwLock;
 use types::time::microseconds;
@@ -35,6 +35,8 @@ pub struct Machine {
     pub limit_bytes: Option<u64>,
     /// Bytes of RAM that held data at its fork. Only a machine with a limit has this.
     pub forked_ram_bytes: Option<u64>,
+    /// The end of its console output before its last pause, move or rollback.
+    pub earlier_console: Option<Arc<Console>>,
     /// Private memory in bytes that capacity accounting assumes for the machine.
     pub claim_bytes: u64,
     /// The reason why the machine was started.
@@ -155,6 +157,7 @@ impl Machine {
             saved_bytes: None,
             paused_until_unix_ms: None,
             forked_ram_bytes: self.forked_ram_bytes,
+            console: None,
             is_held: false,
             written_versions: std::collections::BTreeMap::new(),
         }

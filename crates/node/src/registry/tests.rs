@@ -22,6 +22,7 @@ fn machine(id: MachineId) -> Machine {
         created: identity::clock::wall(),
         limit_bytes: None,
         forked_ram_bytes: None,
+        earlier_console: None,
         offline_egress: None,
         is_way_out_borrowed: false,
         private_address: None,

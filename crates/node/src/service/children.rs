@@ -239,6 +239,7 @@ impl Machines {
             name: spec.settings.name.clone(),
             class: image.facts.class,
             terms: Arc::clone(&spec.settings.terms),
+            earlier_console: was.and_then(|was| was.console.clone()).map(Arc::new),
             offline_egress: was.map_or(inherited_egress, |was| was.offline_egress.clone()),
             is_way_out_borrowed: was.map_or(spec.settings.is_way_out_borrowed, |was| was.is_way_out_borrowed),
             private_address: spec.settings.private_addresses.lock().pop(),

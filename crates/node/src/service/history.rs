@@ -214,7 +214,7 @@ impl Service {
         // Once the machine is killed, the loss of its successor would leave neither.
         self.machines.registry.hold_successor(successor)?;
         let _hold = DropGuard::new((), |()| self.machines.registry.release_successor(successor));
-        let record = old.record();
+        let record = Record { console: self.machines.console_to_keep(id), ..old.record() };
         let network = self.machines.prepare_succession(&record)?;
 
         if self.leave(guard) == Some(Reason::Killed) && old.is_live() {
@@ -257,6 +257,7 @@ impl Service {
             (machine.secret, machine.parent) = (old.secret.clone(), old.parent);
             machine.published = live.map(|live| Arc::clone(&live.published)).unwrap_or_default();
             machine.name.clone_from(&old.name);
+            machine.earlier_console = old.console.clone().map(Arc::new);
             machine.offline_egress.clone_from(&old.offline_egress);
             machine.created = UNIX_EPOCH + Duration::from_millis(old.created_unix_ms);
             machine.start = Start::Later { fork_ready_us: old.ready_us };

@@ -26,8 +26,6 @@ use crate::metrics;
 use crate::registry::{Machine, MachineGuard, Registry};
 use network::Rules;
 
-/// Bytes of console output kept for each ended machine. For 10,000 ended machines this adds up to 40 MiB.
-const ENDED_CONSOLE_BYTES: usize = 4096;
 /// Interval at which the reaper checks for shutdown and for expired lifetimes.
 const REAPER_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -212,7 +210,7 @@ impl Machines {
         let usage = self.engine.usage(id);
         let usage =
             usage.inspect_err(|error| tracing::debug!(machine = %id, %error, "cannot query the machine's resource usage")).ok();
-        let (console, console_dropped_bytes) = self.engine.console(id).unwrap_or_default();
+        let (console, console_dropped_bytes) = self.whole_console(id);
         let residency = residency_of(&*self.engine, machine.image);
         let machine = self.registry.machine(id)?;
         Ok(MachineView { machine, usage, console, console_dropped_bytes, residency })
@@ -388,11 +386,10 @@ impl Machines {
     pub(super) fn reap_claimed(&self, id: MachineId, ended: Ended) {
         tracing::info!(machine = %id, reason = %ended.reason, detail = ended.detail, "machine ended");
         metrics::ended(ended.reason);
-        let (console, dropped_bytes) = self.engine.console(id).unwrap_or_default();
-        let tail = &console[console.len().saturating_sub(ENDED_CONSOLE_BYTES)..];
+        let (tail, dropped_bytes) = self.console_end(id);
         // Record the exit before the cleanup: callers that no longer find the machine in the engine get the reason from the
         // registry.
-        self.registry.ended(id, ended, Arc::from(tail), dropped_bytes + (console.len() - tail.len()) as u64);
+        self.registry.ended(id, ended, Arc::from(tail), dropped_bytes);
         self.accounts().remove(id);
         if let Err(error) = self.engine.kill(id) {
             tracing::debug!(machine = %id, %error, "the machine was already cleaned up");

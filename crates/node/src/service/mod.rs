@@ -27,6 +27,7 @@ mod attachments;
 mod captures;
 pub mod children;
 pub mod cluster;
+mod console;
 pub mod damage;
 pub mod fork;
 mod history;
