@@ -42,6 +42,9 @@ const METADATA_MAX: u64 = 16 << 20;
 const DIRECTORIES_MAX: usize = 1 << 20;
 /// Maximum number of skipped files that are named.
 const SKIPPED_MAX: usize = 1000;
+const SET_ID_BITS: u32 = 0o6000;
+/// The sticky and set-group-ID bits, which grant no privileges on a directory.
+const DIRECTORY_BITS: u32 = 0o3000;
 
 /// Copy files and directories to or from a machine
 ///
@@ -519,13 +522,17 @@ fn unpack_open(
         for attribute in attributes::restore(&mut entry, &path, attributes::USER)? {
             outcome.skip(format!("{}: its extended attribute {attribute} cannot be set here", name.display()));
         }
+        let mode = entry.header().mode().unwrap_or(0);
+        if !kind.is_dir() && mode & SET_ID_BITS != 0 {
+            outcome.skip(format!("{}: its set-ID bits would grant privileges here", name.display()));
+        }
         if kind.is_dir() {
             if directories.len() == DIRECTORIES_MAX {
                 return Err(io::Error::other("the guest sent too many directories"));
             }
             // Record the resolved path, which links sent later by the guest cannot redirect.
             let path = path.canonicalize()?;
-            let permissions = path.metadata()?.permissions();
+            let permissions = Permissions::from_mode(path.metadata()?.permissions().mode() | (mode & DIRECTORY_BITS));
             let since_epoch = Duration::from_secs(entry.header().mtime().unwrap_or(0));
             let modified = UNIX_EPOCH.checked_add(since_epoch).unwrap_or(UNIX_EPOCH);
 

@@ -20,6 +20,7 @@ use super::Context;
 use super::error::CliError;
 use super::guest::{self, AgentReceiver, Guest, GuestError};
 use super::names::machine;
+use super::output::one_line;
 use super::programs;
 
 /// Run a program in a machine
@@ -80,6 +81,8 @@ pub struct Arguments {
 const QUEUE_LENGTH: usize = 16;
 /// Time to wait for the program to exit after its output was closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The exit code of a program that SIGKILL has ended.
+const KILLED_STATUS: i32 = 128 + 9;
 /// Timeout for delivering a signal or a hang-up on a connection of its own.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this many signals in a row, the command exits without waiting for the program. Signals count as in a row if each comes
@@ -133,12 +136,22 @@ pub(super) async fn execute(id: &str, exec: Exec, as_image: bool, context: &Cont
     Ok(report_exit(id, exit, context).await)
 }
 
-/// Returns the exit code for a program's exit, and prints a hint if the program may need AVX.
+/// Returns the exit code for a program's exit, and prints a hint if the program may need AVX or more memory.
 pub(super) async fn report_exit(id: &str, exit: Exit, context: &Context) -> ExitCode {
     if needs_avx(id, exit, context).await {
         stderr_line!("hint: {AVX_HINT}");
     }
+    if exit.code() == KILLED_STATUS
+        && let Ok(Some(name)) = tokio::time::timeout(CONTROL_TIMEOUT, last_oom_kill(id, context)).await
+    {
+        stderr_line!("hint: the machine has run out of memory, and its kernel has killed {}", one_line(&name));
+    }
     ExitCode::from(u8::try_from(exit.code() & 0xFF).unwrap_or(u8::MAX))
+}
+
+/// Returns the name of the last process that the guest's kernel has killed for lack of memory.
+async fn last_oom_kill(id: &str, context: &Context) -> Option<String> {
+    guest::connect(id, context).await.ok()?.oom_kills().await.ok()?.pop()
 }
 
 /// Returns whether SIGILL has killed a program in a machine without AVX. `false` if the machine's CPU cannot be found out.

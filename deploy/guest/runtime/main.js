@@ -19,6 +19,8 @@ const { kernelSeed, reseedCrypto, reseedMathRandom } = require('./reseed.js');
 const MESSAGE_MAX = 1 << 20;
 // The agent writes the new machine ID here and sends SIGURG if a branch is taken during a request.
 const FORK_FILE = '/dev/.farfork-forked';
+// The variables that the machine was given. They arrive after the fork.
+const MACHINE_VARIABLES = '/run/farfork-variables';
 
 /** @typedef {{ok: boolean, value?: string | null, error?: string, traceback?: string, stdout?: string, stderr?: string}} Response */
 /** @typedef {{seed: string, machine: string}} Forked */
@@ -30,6 +32,10 @@ const hooks = [reseedCrypto, reseedMathRandom];
 let lastFork;
 /** @type {((error: Error) => void) | undefined} */
 let interrupt;
+// The content of MACHINE_VARIABLES that is in the environment, and the values that it has replaced.
+let machineVariables = '';
+/** @type {Map<string, string | undefined>} */
+const replaced = new Map();
 
 /** Runs the hooks, once per machine. @param {Forked} request @returns {Response} */
 function forked({ seed, machine }) {
@@ -59,8 +65,29 @@ function writeAll(fd, bytes) {
   }
 }
 
+/** Sets the machine's variables, and takes back those that it no longer has, as in the fork of a snapshot. */
+function updateVariables() {
+  const current = fs.existsSync(MACHINE_VARIABLES) ? fs.readFileSync(MACHINE_VARIABLES, 'utf8') : '';
+  if (current === machineVariables) return;
+
+  for (const [name, earlier] of replaced) {
+    if (earlier === undefined) delete process.env[name];
+    else process.env[name] = earlier;
+  }
+  replaced.clear();
+
+  for (const entry of current.split('\0').filter(Boolean)) {
+    const [name, ...value] = entry.split('=');
+    if (!replaced.has(name)) replaced.set(name, process.env[name]);
+    process.env[name] = value.join('=');
+  }
+  machineVariables = current;
+}
+
 /** @param {Evaluation} request @returns {Promise<Response>} */
 async function evaluate({ code, variables = {}, stream = false }) {
+  updateVariables();
+
   const collected = { stdout: '', stderr: '' };
   const names = /** @type {const} */ (['stdout', 'stderr']);
   const writes = names.map((name) => process[name].write);

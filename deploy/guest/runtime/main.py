@@ -39,11 +39,16 @@ MESSAGE_MAX = 1 << 20
 FORK_FILE = "/dev/.farfork-forked"
 # The variables that name the CA for secrets, if the machine has one.
 CA_VARIABLES = "/dev/.farfork-ca/variables"
+# The variables that the machine was given. They arrive after the fork.
+MACHINE_VARIABLES = "/run/farfork-variables"
 # A real module, so that pickle and multiprocessing can find the definitions of evaluated code.
 namespace = vars(sys.modules.setdefault("__farfork__", type(sys)("__farfork__")))
 _hooks: list[Hook] = []
 # Responses to `forked`, by machine ID, for this machine and its ancestors.
 _forks: dict[str, Message] = {}
+# The content of MACHINE_VARIABLES that is in the environment, and the values that it has replaced.
+_variables = b""
+_replaced: dict[bytes, bytes | None] = {}
 _is_evaluating = False
 _has_workers = False
 _pid = os.getpid()
@@ -177,11 +182,36 @@ def _run(code: str) -> str | None:
         _is_evaluating = False
 
 
+def _update_variables() -> None:
+    """Sets the machine's variables, and takes back those that it no longer has, as in the fork of a snapshot."""
+    global _variables
+    current = b""
+    if os.access(MACHINE_VARIABLES, os.R_OK):
+        with open(MACHINE_VARIABLES, "rb") as file:
+            current = file.read()
+    if current == _variables:
+        return
+
+    while _replaced:
+        name, earlier = _replaced.popitem()
+        if earlier is None:
+            os.environb.pop(name, None)
+        else:
+            os.environb[name] = earlier
+
+    for entry in filter(None, current.split(b"\0")):
+        name, _, value = entry.partition(b"=")
+        _replaced.setdefault(name, os.environb.get(name))
+        os.environb[name] = value
+    _variables = current
+
+
 def _eval(request: Message) -> Message:
     response: Message = {"ok": True}
     streams = sys.stdout, sys.stderr
     with contextlib.nullcontext() if request.get("stream") else _collected(response):
         try:
+            _update_variables()
             for name, text in request.get("variables", {}).items():
                 namespace.setdefault(name, json.loads(text))
             response["value"] = _run(request["code"])

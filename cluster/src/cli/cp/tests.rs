@@ -186,19 +186,28 @@ fn copy_keeps_links_attributes_and_times_and_names_the_rest() {
 fn guest_cannot_grant_capabilities_or_create_devices() {
     let mut tar = tar::Builder::new(Vec::new());
     tar.append_pax_extensions([("SCHILY.xattr.trusted.k", &b"v"[..])]).unwrap();
-    for (name, kind) in [("a/file", tar::EntryType::Regular), ("a/device", tar::EntryType::Char)] {
+    for (name, kind, mode) in [
+        ("a/file", tar::EntryType::Regular, 0o4755),
+        ("a/device", tar::EntryType::Char, 0o644),
+        ("a/shared", tar::EntryType::Directory, 0o1777),
+    ] {
         let mut header = tar::Header::new_gnu();
         header.set_entry_type(kind);
-        header.set_mode(0o644);
+        header.set_mode(mode);
         header.set_size(0);
         tar.append_data(&mut header, name, io::empty()).unwrap();
     }
 
     let work = tempfile::tempdir().unwrap();
     let outcome = unpack(&tar.into_inner().unwrap()[..], OsStr::new("a"), work.path(), true).unwrap();
-    let expected =
-        ["a/file: its extended attribute trusted.k cannot be set here", "a/device: it is a socket, a pipe or a device"];
+    let expected = [
+        "a/file: its extended attribute trusted.k cannot be set here",
+        "a/file: its set-ID bits would grant privileges here",
+        "a/device: it is a socket, a pipe or a device",
+    ];
     assert_eq!(outcome.skipped, expected);
+    let mode_of = |name| work.path().join(name).metadata().unwrap().permissions().mode() & 0o7777;
+    assert_eq!((mode_of("file"), mode_of("shared")), (0o755, 0o1777));
     assert!(!attributes::read(&work.path().join("file")).unwrap().contains_key(&b"trusted.k"[..]));
     assert!(!work.path().join("device").exists());
 }

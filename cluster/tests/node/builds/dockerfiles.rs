@@ -149,6 +149,9 @@ fn real_forced_builds_keep_their_own_steps_and_a_warm_up_can_be_cancelled() {
     assert_eq!(seen, "x\nBZh\ntext\n12\n/data\n/of-base\n/repo/one/two/p.json");
 
     assert!(node.cli(&["fork", "app", "--ram", "8MiB"]).err.contains("give the machine more memory"));
+    node.json(&["fork", "app", "--name", "runs"]);
+    assert!(node.cli(&["fork", "runs", "--disk", "2GiB"]).err.contains("runs is neither"));
+    node.json(&["rm", "runs"]);
     let said = node.cli(&["run", "-n", "2", "--template", "docker://127.0.0.1:1/a:{index}", "--", "true"]);
     assert!(said.out.is_empty() && said.err.contains("farfork cluster init"), "{said:?}");
 

@@ -70,7 +70,7 @@ fn real_programs_run_in_machines_of_other_nodes() {
     println!("the client was notified after {:?}", killed.elapsed());
     let mut error = String::new();
     cut.stderr.take().unwrap().read_to_string(&mut error).unwrap();
-    assert!(status.code() == Some(125) && error.contains("closed the connection"), "{status}: {error}");
+    assert!(status.code() == Some(125) && error.contains("node-1"), "{status}: {error}");
     // Later requests report that no node has the machine.
     let mut said: Option<CliOutput> = None;
     eventually("the machine is unknown", || {

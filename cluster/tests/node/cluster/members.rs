@@ -49,7 +49,7 @@ fn machines_of_a_lost_or_restarted_node_end_with_a_reason() {
     }
     node.http("DELETE", &format!("/v1/machines/{of_leader}"), b"").refused(404, "UNKNOWN_MACHINE");
     let absent = node.cli(&["rm", "--force", "absent"]);
-    assert!(absent.code == Some(0) && absent.err.contains("node node-0 is down"), "{absent:?}");
+    assert!(absent.code == Some(3) && absent.err.contains("node node-0 is down"), "{absent:?}");
 
     let usage = serde_json::from_str::<Value>(&node.cli(&["usage", "--label", "team", "--output", "json"]).out).unwrap();
     assert!(usage["rows"][0]["value"] == "a" && usage["rows"][0]["starts"] == 2, "{usage}");
@@ -115,7 +115,6 @@ fn errors_name_what_the_given_word_is() {
     node.json(&["kill", "near", "far"]);
 
     for (line, expected) in [
-        ("fork runs --disk 2GiB", "runs is neither"),
         ("resume near", "has ended: KILLED"),
         ("resume far", "has ended: KILLED"),
         ("resume runs", "is running, not paused"),

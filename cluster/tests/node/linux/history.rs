@@ -104,7 +104,7 @@ fn real_history_follows_a_machine_through_rollbacks_nodes_and_restarts() {
     let left = checkpoint(first, &stranger, "before the adoption");
     first.json(&["adopt", &heir, "--as", &stranger]);
     let said = first.cli(&["rollback", &stranger]);
-    assert!(said.err.contains(&format!("checkpoint {left} was left behind")), "{said:?}");
+    assert!(said.err.contains("was left behind") && !said.err.contains(&left), "the adoption has made a newer one: {said:?}");
     first.json(&["rollback", &stranger, &left]);
     first.json(&["checkpoint", "--remove", &one]);
     let is_stored =

@@ -23,6 +23,21 @@ pub(super) fn interrupt(mut child: Child) -> CliOutput {
 }
 
 #[test]
+fn real_eval_sees_the_variables_of_its_machine_but_not_those_of_a_snapshot() {
+    let node = node_with(PYTHON);
+    let code = "import os; os.environ.get('TOKEN'), os.popen('echo $TOKEN').read()";
+    node.json(&["fork", PYTHON.name, "--name", "given", "-e", "TOKEN=a=b"]);
+    assert_eq!(eval(&node, "given", code), r"('a=b', 'a=b\n')");
+
+    node.json(&["snapshot", "given", "later"]);
+    node.json(&["fork", "later", "--name", "other"]);
+    assert_eq!(eval(&node, "other", code), r"(None, '\n')");
+
+    let greedy = node.cli(&["exec", "other", "--", "tail", "/dev/zero"]);
+    assert!(greedy.code == Some(137) && greedy.err.contains("out of memory"), "{greedy:?}");
+}
+
+#[test]
 fn real_eval_returns_all_output_and_can_be_interrupted() {
     let node = node_with(PYTHON);
     let machine = &fork(&node, PYTHON, 1)[0];

@@ -154,7 +154,8 @@ fn real_member_neither_gains_a_way_out_nor_ends_for_lack_of_one() {
     assert!(!has_way_out(&internal, 1), "a resume");
 
     // The rollback's fork takes the second tap, so there is none for its link to the network.
-    let connected = only_child(&run(node, "fork base --join back"));
+    run(node, "network create open");
+    let connected = only_child(&run(node, "fork base --join open"));
     node.json(&["checkpoint", &connected]);
     assert_eq!(refusal(node, &format!("rollback {connected}")), "EXHAUSTED");
     assert!(has_way_out(&connected, 60), "a failed rollback");
