@@ -24,6 +24,8 @@ IMPORTS = "import collections, copy, hashlib, itertools, math, random, re, strin
 TIMEOUT_S = 60
 # A job with a larger input is refused as a whole.
 INPUT_BYTES_MAX = 32 << 10
+# A sample that prints more than this can still pass.
+OUTPUT_BYTES_MAX = 64 << 10
 
 
 def read_lines(path: Path) -> list[dict[str, str]]:
@@ -63,7 +65,8 @@ def prepare(client: farfork.Client, base: str = "python") -> None:
 
 
 def run(client: farfork.Client, programs: list[str]) -> list[farfork.TaskResult]:
-    job = client.submit(TEMPLATE, map(input_of, programs), eval="exec(INPUT, {})", task_timeout=TIMEOUT_S)
+    inputs = map(input_of, programs)
+    job = client.submit(TEMPLATE, inputs, eval="exec(INPUT, {})", task_timeout=TIMEOUT_S, output_limit=OUTPUT_BYTES_MAX)
     try:
         return job.results()
     except (KeyboardInterrupt, SystemExit):

@@ -298,8 +298,11 @@ def test_history() -> None:
             parent.adopt(other)
         assert parent.read("/note") == other.id.encode()
         log = parent.log()
-        assert [event.kind for event in log.events] == ["fork", "checkpoint", "branch", "adopt"] and log.checkpoints == [saved]
+        assert [event.kind for event in log.events] == ["fork", "checkpoint", "branch", "adopt"]
+        first, before_adoption = log.checkpoints
+        assert first == saved
         client.remove_checkpoint(saved)
+        client.remove_checkpoint(before_adoption)
         before = parent.node
         parent.move(on="node-1")
         assert parent.node != before and parent.eval("6 * 7") == 42
@@ -323,7 +326,8 @@ def test_mcp() -> None:
         assert [one["stdout"] for one in ran] == ["41\n", "42\n"]
         assert (await call("keep", machine=ids[1]))["killed"] == ids[:1]
         await call("run", machines=ids[1:], command="echo won >/note")
-        assert [change["path"] for change in (await call("diff", machine=ids[1], exclude=["*.pyc"]))["changes"]] == ["/note"]
+        changes = (await call("diff", machine=ids[1], exclude=["*.pyc"]))["changes"]
+        assert [change["path"] for change in changes] == ["/note", "/tmp/sum"]
         assert (await call("merge", machine=ids[1], into=parent, prefer="theirs"))["is_applied"]
         assert [(await call("claim", machine=one, key="mail"))["is_won"] for one in (parent, ids[1])] == [True, False]
         saved = await call("checkpoint", machine=parent, message="merged")

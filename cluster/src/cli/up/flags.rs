@@ -137,7 +137,7 @@ mod tests {
         state.flags = given.split_whitespace().map(str::to_owned).collect();
         state.cpu = Some(CpuChoice::Soft);
         state.guest_network = default_network.map(str::to_owned);
-        of_node(&state, index, 2 << 20).join(" ")
+        of_node(&state, index, 2 << 20).join(" ").strip_suffix(" --on-stop=preserve").unwrap().to_owned()
     }
 
     #[test]
@@ -177,7 +177,7 @@ mod tests {
         let url = "http://user:hunter2@192.0.2.1";
         let mut state = State::new(1, true).unwrap();
         state.has_router = true;
-        assert_eq!(of_node(&state, 0, 1024), ["--machine-memory=1KiB", GUEST_ROUTER]);
+        assert_eq!(of_node(&state, 0, 1024), ["--machine-memory=1KiB", GUEST_ROUTER, "--on-stop=preserve"]);
 
         state.guest_proxy = Some("http://192.0.2.2".to_owned());
         assert_eq!(proxy(&state), state.guest_proxy.as_deref());
