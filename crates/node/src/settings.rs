@@ -33,8 +33,6 @@ const PUBLISHED_MAX: usize = 16;
 /// Maximum number of private networks per machine, and of its aliases on each.
 const NETWORKS_MAX: usize = 8;
 const ALIASES_MAX: usize = 16;
-/// The smallest memory limit that a worker accepts.
-const REMAINING_LIMIT_MIN: u64 = 1 << 20;
 const FORKABLE_MODES: &str = "mount it read-only (NAME:/PATH:ro), or with private changes (NAME:/PATH:cow)";
 /// Lifetimes are capped at a century, so that the expiry time is representable as a date.
 const LIFETIME_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
@@ -188,19 +186,15 @@ impl Record {
         Egress { headers: BTreeMap::new(), ..rules.cloned().unwrap_or_default() }
     }
 
-    /// Returns the private memory that the machine may use after a resume or a move, from an image with `ram_bytes` of data.
+    /// Returns the memory that counts towards the machine's limit from the start, when it continues from an image with `ram_bytes`
+    /// of data.
     ///
     /// That image holds what the machine has written, so the whole limit would start again each time. As after a freeze, the two
     /// together get twice the limit.
     #[must_use]
-    pub fn remaining_limit(&self, ram_bytes: u64) -> Option<u64> {
-        let limit_bytes = self.limit_bytes?;
-        if limit_bytes >= self.memory_bytes {
-            return Some(limit_bytes);
-        }
-
+    pub fn carried_bytes(&self, ram_bytes: u64) -> u64 {
         let grown_bytes = ram_bytes.saturating_sub(self.forked_ram_bytes.unwrap_or(ram_bytes));
-        Some((2 * limit_bytes).saturating_sub(grown_bytes).max(REMAINING_LIMIT_MIN).min(limit_bytes))
+        self.limit_bytes.map_or(0, |limit_bytes| grown_bytes.saturating_sub(limit_bytes))
     }
 
     /// Returns the machine after which this one is named.

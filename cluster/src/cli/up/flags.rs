@@ -183,12 +183,15 @@ mod tests {
         assert_eq!(proxy(&state), state.guest_proxy.as_deref());
 
         state.flags = [GUEST_ROUTER, GUEST_PROXY, url, "--guest-open", "10.0.0.0/8"].map(str::to_owned).to_vec();
-        assert_eq!(of_node(&state, 0, 1024), [GUEST_ROUTER, "--guest-open=10.0.0.0/8", "--machine-memory=1KiB"]);
+        assert_eq!(
+            of_node(&state, 0, 1024),
+            [GUEST_ROUTER, "--guest-open=10.0.0.0/8", "--machine-memory=1KiB", "--on-stop=preserve"]
+        );
         assert_eq!(proxy(&state), Some(url));
 
         state.has_router = false;
         state.is_offline = true;
-        assert_eq!(of_node(&state, 0, 1024), ["--machine-memory=1KiB"]);
+        assert_eq!(of_node(&state, 0, 1024), ["--machine-memory=1KiB", "--on-stop=preserve"]);
         assert_eq!(proxy(&state), None);
     }
 

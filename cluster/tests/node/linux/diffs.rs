@@ -312,7 +312,7 @@ fn real_adopted_child_has_the_id_labels_and_ports_of_its_parent() {
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
     stream.read_to_string(&mut page).unwrap();
     assert!(page.ends_with("child\n"), "{page}");
-    assert_eq!(changes(&node.json(&["diff", &parent])), ["added /work"]);
+    assert_eq!(changes(&node.json(&["diff", &parent])), ["changed /tmp/index.html", "added /work"]);
 
     // The worker still has the child's ID.
     exec(&node, &parent, "reboot -f");

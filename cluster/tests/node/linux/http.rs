@@ -154,14 +154,13 @@ fn real_stored_bytes_and_builds_have_quotas_and_events() {
     node.json(&["rollback", &id]);
     node.json(&["diff", &id]);
 
-    // An adoption and a rollback work without saving the state at the branch.
+    // An adoption cannot save the parent's work. A rollback works without saving the state at the branch.
     node.json(&["quota", "set", "default", "--stored", "1MiB", "--machines", "2"]);
     let stored_bytes = Stored::of(node.path()).bytes();
-    for _ in 0..2 {
-        sh(node, &id, "head -c 100000 /dev/urandom >/root/data");
-        let child = only_child(&node.json(&["branch", &id]));
-        node.json(&["adopt", &child, "--as", &id]);
-    }
+    sh(node, &id, "head -c 100000 /dev/urandom >/root/data");
+    let child = only_child(&node.json(&["branch", &id]));
+    refusal(&["adopt", &child, "--as", &id], "`stored_bytes`");
+    node.json(&["kill", &child]);
     node.json(&["rollback", &id]);
     assert!(Stored::of(node.path()).bytes() <= stored_bytes, "{:?}", Stored::of(node.path()).names());
 

@@ -15,6 +15,8 @@ pub struct ForkOptions<'a> {
     pub written_volumes: &'a [vm::disk::Volume],
     /// Maximum private memory of each child in bytes (written pages plus its worker process). `None` allows all of its RAM.
     pub limit_bytes: Option<u64>,
+    /// Memory from before a pause or a move that counts towards that limit.
+    pub carried_bytes: u64,
     /// Number of further children that the caller will fork next. The fork is refused unless there is memory for them too.
     pub reserved: usize,
     /// Time for which the children have waited for earlier ones of the same request. It counts as waiting for a worker.

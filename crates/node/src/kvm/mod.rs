@@ -252,7 +252,11 @@ impl Machines for KvmEngine {
         let outcomes = self.pool.fork(
             &base,
             ids,
-            vm::pool::ForkOptions { limit_bytes: options.limit_bytes, written_volumes: options.written_volumes },
+            vm::pool::ForkOptions {
+                limit_bytes: options.limit_bytes,
+                carried_bytes: options.carried_bytes,
+                written_volumes: options.written_volumes,
+            },
         );
         self.fill_if_hot(&known, &base);
         let mut state = self.lock();

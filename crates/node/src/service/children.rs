@@ -79,7 +79,8 @@ impl Machines {
         let fork = Fork { since: began, children: u32::try_from(ids.len()).unwrap_or(u32::MAX) };
         let mut failures = Vec::new();
         let mut options = ForkOptions {
-            limit_bytes: spec.settings.was.as_ref().map_or(spec.limit_bytes, |was| was.remaining_limit(image.facts.ram_bytes)),
+            limit_bytes: spec.limit_bytes,
+            carried_bytes: spec.settings.was.as_ref().map_or(0, |was| was.carried_bytes(image.facts.ram_bytes)),
             written_volumes: &spec.settings.written_volumes,
             ..ForkOptions::default()
         };

@@ -159,7 +159,8 @@ fn send_fork(
     // From here on, the `Jailed` handle owns the worker, so an early return kills the worker.
     let become_child = |worker: Arc<Worker>| {
         worker.assign(id, image.disk().cloned(), worker.disk_cache(image));
-        let jailed = Jailed::child(id, inner, worker, image, limit_bytes);
+        let mut jailed = Jailed::child(id, inner, worker, image, limit_bytes);
+        jailed.carried_bytes = options.carried_bytes;
         jailed.inherit_volumes(image.volume_layout(), &volumes)?;
         options.limit_bytes.map_or(Ok(()), |_| jailed.last.limit_memory(0)).map(|()| jailed)
     };

@@ -36,6 +36,8 @@ pub struct Jailed {
     pub(super) is_stopped: AtomicBool,
     /// Whether the worker, and so its copier, has a limit on CPU time.
     pub(super) is_throttled: AtomicBool,
+    /// See [`ForkOptions::carried_bytes`](super::ForkOptions::carried_bytes).
+    pub(super) carried_bytes: u64,
     /// The last result of [`Jailed::measure`].
     pub(super) measured: Mutex<Option<(u64, Duration)>>,
 }
@@ -97,6 +99,7 @@ impl Jailed {
             backing: Mutex::new(backing),
             is_stopped: AtomicBool::new(false),
             is_throttled: AtomicBool::new(false),
+            carried_bytes: 0,
             measured: Mutex::default(),
         }
     }

@@ -201,6 +201,8 @@ pub struct ForkOptions<'a> {
     /// Limit on the private pages that the machine may create by writing, in bytes; `None` for all of its RAM. The overhead of
     /// its worker process is not counted.
     pub limit_bytes: Option<u64>,
+    /// Memory in the image that counts towards that limit, because the machine has written it before a pause or a move.
+    pub carried_bytes: u64,
 }
 
 /// Statistics on the shells (pre-built workers) of one machine class.

@@ -124,7 +124,8 @@ impl Jailed {
 
         // A freeze or a rebase may need more for a moment, so measure between those.
         let Some(turn) = self.last.try_turn() else { return };
-        let Ok((private_bytes, _)) = self.measure_worker() else { return };
+        let Ok((own_bytes, _)) = self.measure_worker() else { return };
+        let private_bytes = own_bytes + self.carried_bytes;
 
         let guest_bytes = limit_bytes + turn.inherited_loose_bytes + turn.lock().released_bytes;
         // Translated code is not private memory, but its tables are. They grow with it, and the heap keeps their memory when the
