@@ -174,8 +174,9 @@ test("history and snapshots", async () => {
   await parent.rollback();
   assert.equal(String(await parent.read("/note")), "base\n");
   await parent.adopt(other);
-  assert.equal((await parent.log()).events.at(-1)?.kind, "adopt");
-  await client.removeCheckpoint(saved);
+  const { events, checkpoints } = await parent.log();
+  assert.deepEqual([events.at(-1)?.kind, checkpoints.length], ["adopt", 2]);
+  for (const checkpoint of checkpoints) await client.removeCheckpoint(checkpoint);
   await parent.move("node-1");
   assert.notEqual(parent.node, one.node);
   await parent.snapshot("noted");

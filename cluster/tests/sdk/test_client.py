@@ -340,7 +340,10 @@ def test_mcp() -> None:
         await call("move", machine=moved)
         assert sorted((await call("keep", machine=kept))["killed"]) == sorted([moved, paused])
         await call("kill", machines=[kept])
-        assert [event["kind"] for event in (await call("log", machine=parent))["events"][-3:]] == ["move", "branch", "adopt"]
+        log = await call("log", machine=parent)
+        assert [event["kind"] for event in log["events"][-3:]] == ["move", "branch", "adopt"]
+        (before_adoption,) = log["checkpoints"]
+        client.remove_checkpoint(before_adoption["id"])
         await call("pause", machine=ids[1])
         await call("resume", machine=ids[1])
         assert await call("read_file", machine=ids[1], path="/tmp/sum") == "42\n"

@@ -117,7 +117,7 @@ fn real_history_follows_a_machine_through_rollbacks_nodes_and_restarts() {
     in_time("the nodes register", || (0..3).all(|host| cluster.node(host).log().contains("registered incarnation")));
     cluster.wait_for_nodes(3, 3);
     let node = cluster.node(2);
-    assert_eq!(kinds(node, &id), "fork checkpoint checkpoint");
+    assert_eq!(kinds(node, &id), "fork checkpoint checkpoint rollback merge checkpoint", "up to the adoption");
     let template = node.json(&["log", &id])["checkpoints"][0]["template"].take();
     let revived = only_child(&node.json(&["fork", template.as_str().unwrap()]));
     assert_eq!(
