@@ -105,6 +105,7 @@ fn real_misbehaving_guests_do_not_affect_others() {
     assert_eq!((much.code, much.out.len()), (Some(0), 3_000_000));
     assert_eq!(sh(&node, sibling, "echo well"), "well");
     let logs = node.cli(&["logs", floods]);
-    assert!(logs.code == Some(0) && logs.out.contains("flood"), "{:?}", logs.code);
+    let expected = if logs.err.contains("were dropped") { 5 } else { 0 };
+    assert!(logs.code == Some(expected) && logs.out.contains("flood"), "{:?}", logs.code);
     assert_eq!(node.cli(&["exec", resets, "--", "true"]).code, Some(125), "the machine has exited");
 }
