@@ -89,7 +89,9 @@ fn line(tally: &Tally, answer: &JobAnswer) -> String {
         Some(why) => format!("  waits: {why}"),
         None => String::new(),
     };
-    let (placed, running, failed) = (counts.placed, all.running, answer.job.failed());
+    let placed = counts.placed;
+    let running = all.running;
+    let failed = answer.job.failed();
     format!("{placed} placed, {running} running, {failed} failed, {rate} forks/s, {streamed} streamed{why}")
 }
 

@@ -303,8 +303,8 @@ fn shown(answer: &JobAnswer) -> String {
     text.push_str(&line("submitted", &format!("by {} of {}", job.submitted_by, job.tenant)));
     let for_ms = time(job.for_ms.saturating_mul(1_000));
     text.push_str(&line("state", &format!("{}, {} {for_ms}", state(job), if job.is_ended { "took" } else { "for" })));
-    let counts = job.counts;
-    let (waiting, placed, succeeded, failed) = (counts.waiting, counts.placed, counts.succeeded, job.failed());
+    let api::wire::TaskCounts { waiting, placed, succeeded, .. } = job.counts;
+    let failed = job.failed();
     let tasks = format!("{}: {waiting} waiting, {placed} placed, {succeeded} succeeded, {failed} failed", job.tasks);
     text.push_str(&line("tasks", &format!("{tasks}{}", display::cancelled(job))));
     for failure in display::failures(answer) {

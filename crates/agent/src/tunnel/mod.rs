@@ -40,7 +40,7 @@ const QUEUED_MAX: usize = 8;
 pub struct Frame {
     /// The connection.
     pub id: u64,
-    /// What happens to it.
+    /// The event on that connection.
     pub event: Event,
 }
 

@@ -63,7 +63,10 @@ impl Forks {
         Box::pin(async move {
             check_amounts(request.count, request.limit_bytes)?;
             first_command::check(&mut request)?;
-            let (forks, began, steps) = (Arc::clone(self), Instant::now(), FirstSteps::take_program(&mut request));
+
+            let forks = Arc::clone(self);
+            let began = Instant::now();
+            let steps = FirstSteps::take_program(&mut request);
             let timeout =
                 timeout.map(|timeout| timeout.saturating_sub(first_command::timeout(steps.exec.as_deref(), request.count)));
             // In its own task, because the request's handler may be cancelled when the requester disconnects.

@@ -6,7 +6,7 @@ use std::{fs, io};
 
 const FILE: &str = "stop-request";
 
-/// What `farfork down` asks of a node.
+/// The kind of stop that `farfork down` requests from a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
 pub enum StopRequest {

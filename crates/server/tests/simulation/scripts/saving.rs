@@ -1,4 +1,4 @@
-//! What a user was told is saved stays so: through the loss of a node, later checkpoints, and an adoption.
+//! An acknowledged save survives the loss of a node, later checkpoints, and an adoption.
 
 use std::sync::Arc;
 use std::time::Duration;
