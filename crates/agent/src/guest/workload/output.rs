@@ -107,7 +107,10 @@ impl Log {
         self.bytes -= batch.iter().map(size_in_memory).sum::<u64>();
 
         if self.spill.is_none() {
-            self.spill = Spill::create().ok();
+            match Spill::create() {
+                Ok(spill) => self.spill = Some(spill),
+                Err(error) => log(&format!("cannot create a file for the container's log: {error}")),
+            }
         }
         if let Some(spill) = &mut self.spill
             && let Err(error) = spill.push(first, &batch)
