@@ -84,6 +84,9 @@ def _reseed_openssl(seed: bytes) -> None:
     # OpenSSL reseeds itself when the PID changes, but a fork of a machine keeps the PID.
     if "_ssl" in sys.modules:
         sys.modules["_ssl"].RAND_add(seed + b"openssl", float(len(seed)))
+    # The cryptography package has its own copy of OpenSSL.
+    if bindings := getattr(sys.modules.get("cryptography.hazmat.bindings._rust"), "_openssl", None):
+        bindings.lib.RAND_add(seed, len(seed), len(seed))
 
 
 @on_fork

@@ -1,8 +1,7 @@
-// Reseeds the random number generators of Node.js in a fork. The main process calls these functions. A server that a template starts
+// Reseeds the random number generators of Node.js in a fork. The main process calls these functions. Every other program
 // preloads this file through NODE_OPTIONS, and gets SIGURG in each fork. That may be an old Node.js, so the syntax is old too.
 'use strict';
 
-const crypto = require('crypto');
 const fs = require('fs');
 const path = require('path');
 
@@ -11,7 +10,7 @@ const CACHED_UUIDS = 128;
 const CACHED_INTEGERS = 1024;
 
 // V8's generator cannot be reseeded, so Math.random is replaced by sfc32 before any module can keep a reference to it.
-const state = crypto.randomFillSync(new Uint32Array(4));
+const state = Uint32Array.from({ length: 4 }, () => Math.random() * 2 ** 32);
 
 function nextWord() {
   const word = (state[0] + state[1] + state[3]++) >>> 0;
@@ -31,6 +30,8 @@ function reseedMathRandom(seed) {
 }
 
 function reseedCrypto() {
+  // Loading this module at the top would delay the start of every program.
+  const crypto = require('crypto');
   process.dlopen({ exports: {} }, path.join(__dirname, 'reseed.node'));
   if (!crypto.randomUUID) return;
   for (let i = 0; i < CACHED_UUIDS; i++) crypto.randomUUID();

@@ -175,6 +175,8 @@ def fork_contexts(listener: socket.socket) -> None:
 
 def main() -> None:
     os.environ["E2B_SANDBOX"] = "true"
+    # Each context reseeds its generators itself. Without a handler, the agent sends no signal in each fork.
+    signal.signal(signal.SIGURG, signal.SIG_DFL)
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(FORKER)
         listener.listen()

@@ -11,7 +11,7 @@ use crate::cluster::stage::Cluster;
 use crate::support::Node;
 
 /// The name of the template with a stock Debian.
-const DEBIAN: &str = "debian";
+pub(super) const DEBIAN: &str = "debian";
 /// Has a program that records whether the CA is there as soon as it runs in a child.
 const EAGER: Shared = Shared {
     name: "eager",
@@ -68,6 +68,10 @@ assert [secret.name for secret in Secret.list().next_items()] == ['api']
 
 /// Defines `has FILE`, which waits until a file has the CA.
 const HAS: &str = r#"set -e; has() { for _ in $(seq 600); do grep -qF -e "$(sed -n 2p $FARFORK_CA_FILE)" "$1" && return; sleep 0.1; done; false; }"#;
+
+pub(super) fn provide_debian(node: &Node) {
+    provide_with(node, DEBIAN, &["--rootfs", stock_debian().to_str().unwrap(), "--ram", "256MiB"]);
+}
 
 /// `machine` is a fork of [`DEBIAN`] that trusts the CA.
 fn authority_is_trusted_but_never_stored(node: &Node, machine: &str) {
@@ -127,8 +131,7 @@ fn assert_secrets_reach_only_their_hosts(uplink: Uplink) {
         server.args(["-c", SERVER]).current_dir(&files).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     BufReader::new(server.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap();
     let node = cluster.node(0);
-    let rootfs = stock_debian();
-    provide_with(node, DEBIAN, &["--rootfs", rootfs.to_str().unwrap(), "--ram", "256MiB"]);
+    provide_debian(node);
 
     let file = files.path().join("value");
     let set = |name: &str, value: &str, more: &[&str]| {

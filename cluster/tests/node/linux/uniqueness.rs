@@ -1,11 +1,11 @@
 //! Every child has a unique identity and RNG state, and the post-fork steps are what provides them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use vm::harness::{count, held};
 
 use super::{PYTHON, Shared, fork, provide};
-use crate::support::Node;
+use crate::support::{Node, ids};
 
 /// Names of the values that must differ between children, in the order in which the Python expression `WHO` returns them.
 const FIELDS: [&str; 5] = ["kernel", "random", "uuid", "hostname", "machine-id"];
@@ -62,7 +62,7 @@ fn openssl_of_branches(node: &Node) -> Vec<String> {
     let parent = fork(node, PYTHON, 1).remove(0);
     draw(&parent);
     let branched = node.json(&["branch", &parent, "-n", "3"]);
-    crate::support::ids(&branched["children"]).iter().map(|child| draw(child)).collect()
+    ids(&branched["children"]).iter().map(|child| draw(child)).collect()
 }
 
 /// OpenSSL seeds itself once and reseeds only when the PID changes, so a branch must reseed it explicitly.
@@ -70,7 +70,7 @@ fn openssl_of_branches(node: &Node) -> Vec<String> {
 fn real_branches_get_distinct_openssl_random_numbers() {
     let node = super::node_with(PYTHON);
     let numbers = openssl_of_branches(&node);
-    let different: std::collections::BTreeSet<_> = numbers.iter().collect();
+    let different: BTreeSet<_> = numbers.iter().collect();
     assert_eq!(different.len(), 3, "{numbers:?}");
     let node = Node::start_leaving_out("rng,main");
     provide(&node, PYTHON);
@@ -105,9 +105,56 @@ fn real_children_of_a_warm_server_have_their_own_random_numbers() {
     let draw = "nc 127.0.0.1 80 </dev/null | grep .";
     node.json(&["template", "build", "server", "--from", PYTHON.name, "--warm", &warm, "--ready", draw]);
 
-    let mut machines = crate::support::ids(&node.json(&["fork", "server", "-n", "2"])["children"]);
-    machines.extend(crate::support::ids(&node.json(&["branch", &machines[0]])["children"]));
+    let mut machines = ids(&node.json(&["fork", "server", "-n", "2"])["children"]);
+    machines.extend(ids(&node.json(&["branch", &machines[0]])["children"]));
     let drawn: Vec<String> = machines.iter().map(|machine| super::sh(&node, machine, draw)).collect();
-    let numbers: std::collections::BTreeSet<&str> = drawn.iter().flat_map(|line| line.split(' ')).collect();
+    let numbers: BTreeSet<&str> = drawn.iter().flat_map(|line| line.split(' ')).collect();
     assert_eq!(numbers.len(), 3 * 2, "{drawn:?}");
+}
+
+/// Servers that reply with a number from each of their generators. They have used these before, and answer in a thread.
+const LATE_SERVERS: &str = r#"
+cat >/server.py <<'END'
+import random, socket, ssl, sys, threading
+def serve():
+    ssl.RAND_bytes(1)
+    listener = socket.create_server(("127.0.0.1", int(sys.argv[1])))
+    while True:
+        with listener.accept()[0] as peer:
+            peer.recv(1000)
+            own = "" if sys.flags.no_site else random.random()
+            peer.sendall(f"HTTP/1.0 200 OK\r\n\r\n{ssl.RAND_bytes(8).hex()} {own} ".encode())
+threading.Thread(target=serve).start()
+END
+cat >/server.js <<'END'
+const crypto = require('crypto');
+const draw = () => `${Math.random()} ${crypto.randomUUID()} ${crypto.randomBytes(8).toString('hex')} `;
+draw();
+require('net').createServer((peer) => peer.on('data', () => peer.end(`HTTP/1.0 200 OK\r\n\r\n${draw()}`))).listen(83);
+END
+exec >/dev/null 2>&1
+env -i PYTHONPATH=/app python3 /server.py 81 &
+# Without a hook, as any other program that uses OpenSSL.
+python3 -S /server.py 82 &
+node /server.js &
+"#;
+
+#[test]
+fn real_copies_of_servers_that_started_after_the_fork_have_their_own_random_numbers() {
+    let node = super::node_with(super::BASE);
+    super::secrets::provide_debian(&node);
+    let parent = ids(&node.json(&["fork", super::secrets::DEBIAN])["children"]).remove(0);
+    assert_eq!(super::sh(&node, &parent, "echo ${PYTHONPATH:-/app}"), "/app");
+
+    let draw = "curl -sf --retry 120 --retry-delay 1 --retry-connrefused '127.0.0.1:[81-83]'";
+    super::sh(&node, &parent, LATE_SERVERS);
+    super::sh(&node, &parent, draw);
+    node.json(&["snapshot", &parent, "late-servers"]);
+
+    let mut machines = ids(&node.json(&["branch", &parent])["children"]);
+    machines.extend(ids(&node.json(&["fork", "late-servers"])["children"]));
+    machines.push(parent);
+    let drawn: Vec<String> = machines.iter().map(|machine| super::sh(&node, machine, draw)).collect();
+    let numbers: BTreeSet<&str> = drawn.iter().flat_map(|line| line.split_whitespace()).collect();
+    assert_eq!(numbers.len(), 3 * 6, "{drawn:?}");
 }

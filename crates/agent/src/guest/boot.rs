@@ -23,7 +23,7 @@ const ROOT_OPTIONS: &CStr = c"noinit_itable,discard";
 const MODULES: &str = "/modules";
 /// Location of the Python and Node.js main processes in the initial RAM disk, and where they are installed.
 const RUNTIME_SOURCE: &str = "/runtime";
-const RUNTIME: &str = "/usr/lib/farfork";
+pub(super) const RUNTIME: &str = "/usr/lib/farfork";
 /// Maximum time to wait for the disk to appear.
 const DISK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Granularity of disk sizes, in bytes. If the disk exceeds the file system by less than this, the file system is not grown.

@@ -19,7 +19,7 @@ use vsock::VsockStream;
 
 use super::freezer::{processes, read_of_process};
 use super::response::failed;
-use super::{Guest, exec, log, random};
+use super::{Guest, exec, log};
 use crate::protocol::{Exec, FrameError, FromAgent, WARNINGS_MAX, send};
 
 /// The cgroup of the commands, which also holds the daemons that they start.
@@ -39,8 +39,6 @@ struct State {
     /// The mount points of this fork for which the commands were stopped.
     taken_over: Vec<String>,
     warnings: Vec<String>,
-    /// The process groups that reseed their random number generators on a signal.
-    reseeding_groups: Vec<Pid>,
 }
 
 /// The paths that a process uses.
@@ -54,14 +52,6 @@ struct Usage {
 impl Commands {
     pub(super) fn set_image_volumes(&self, paths: Vec<String>) {
         self.0.lock().image_volumes = paths;
-    }
-
-    pub(super) fn set_reseeding_groups(&self, groups: Vec<Pid>) {
-        self.0.lock().reseeding_groups = groups;
-    }
-
-    pub(super) fn reseeding_groups(&self) -> Vec<Pid> {
-        self.0.lock().reseeding_groups.clone()
     }
 
     /// Whether an empty volume at this mount point gets the content of the directory that it covers.
@@ -142,7 +132,7 @@ pub(super) fn is_used(directory: &Path) -> bool {
 }
 
 fn launch(guest: &Guest, program: &Exec, group: Option<File>) -> FromAgent {
-    match exec::start_detached(guest, &random::with_hooks(program.clone()), group) {
+    match exec::start_detached(guest, program, group) {
         Ok(pid) => FromAgent::Started { pid },
         Err(error) => failed(&format!("starting {}", exec::name_of(program)), &error),
     }

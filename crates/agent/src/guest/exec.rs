@@ -199,6 +199,7 @@ fn command(
     let is_image_user = guest.of_image().is_some_and(|image| image.user == program.user);
     let mut environment = environment(program, user, is_image_user);
     guest.trust.add_variables(&mut environment);
+    guest.random.hooks.add_to(&mut environment);
     // Set `HOSTNAME` only after a fork. A program started in a template would keep the template's hostname in every child.
     if guest.machine.lock().is_some() {
         environment.insert(0, ("HOSTNAME".to_owned(), rustix::system::uname().nodename().to_string_lossy().into_owned()));

@@ -35,7 +35,7 @@ pub(super) fn close(guest: &Guest, rules: GateRules) -> io::Result<Vec<String>> 
         let mut phase = guest.phase.lock();
         rustix::fs::sync();
         stop_processes(guest)?;
-        guest.commands.set_reseeding_groups(random::prepare(guest));
+        random::prepare(guest);
         guest.changes.before_freeze();
         *phase = Phase::Gated;
         guest.page_cache.mark_inherited();

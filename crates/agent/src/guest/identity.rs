@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal};
 use rustix::time::{ClockId, Timespec, clock_settime};
 
 use super::etc::{self, replace, write_over};
-use super::{Guest, connections, variables};
+use super::{Guest, connections, random, variables};
 use crate::interface;
 use crate::protocol::{Address, Exit, Identity, MEMBER_CONNECTIONS, Outcome, Phase, STEPS_MAX, Step, TEXT_MAX};
 use crate::sys;
@@ -54,9 +54,10 @@ pub(super) fn apply(guest: &Guest, identity: &Identity) -> Vec<Step> {
         return steps;
     }
     step("rng", &mut || sys::reseed(&guest.urandom, &identity.seed).map(|()| None));
-    let groups = guest.commands.reseeding_groups();
-    if !groups.is_empty() {
-        step("servers", &mut || reseed_servers(&groups));
+    let is_prepared = guest.phase() == Phase::Gated;
+    let servers = random::to_reseed(guest, is_prepared);
+    if !servers.is_empty() {
+        step("servers", &mut || random::reseed(&servers, is_prepared).map(|()| None));
     }
     guest.oom.clear();
     step("clock", &mut || set_clock(identity.unix_ns));
@@ -88,17 +89,6 @@ pub(super) fn warm_page_cache() {
         fs::read(path).unwrap_or_default();
     }
     hooks();
-}
-
-/// Runs the [hooks](super::random) of Python and Node.js. A process without one ignores the signal.
-fn reseed_servers(groups: &[Pid]) -> StepResult {
-    for group in groups {
-        match rustix::process::kill_process_group(*group, Signal::URG) {
-            Ok(()) | Err(rustix::io::Errno::SRCH) => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
-    Ok(None)
 }
 
 fn set_clock(unix_ns: u64) -> StepResult {

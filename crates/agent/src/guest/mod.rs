@@ -93,6 +93,7 @@ struct Guest {
     mounts: Mutex<build::Mounts>,
     volumes: volumes::Volumes,
     commands: commands::Commands,
+    random: random::Random,
     controls: controls::Controls,
     trust: trust::Trust,
     changes: Arc<changes::Changes>,
@@ -153,6 +154,7 @@ pub fn main() -> ExitCode {
         mounts: Mutex::default(),
         volumes: volumes::Volumes::default(),
         commands: commands::Commands::default(),
+        random: random::Random::default(),
         controls: controls::Controls::default(),
         trust: trust::Trust::default(),
     };

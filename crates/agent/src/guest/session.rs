@@ -104,9 +104,7 @@ fn serve_one<'a>(
             Ok(found) => send(stream, &FromAgent::Gated { found }),
             Err(error) => send(stream, &failed("closing the gate", &error)),
         },
-        ToAgent::Exec(program) => {
-            exec::run(guest, stream, inbox.as_ref(), &super::random::with_hooks_in_template(guest, program))
-        }
+        ToAgent::Exec(program) => exec::run(guest, stream, inbox.as_ref(), &program),
         ToAgent::ExecAsImage(program) => exec::run_as_image(guest, stream, inbox.as_ref(), program),
         ToAgent::NameSession(name) => match guest.controls.open(name) {
             Ok(opened) => {

@@ -12,13 +12,15 @@ use super::super::container::context;
 use super::pack::{OWN_FILES, Packer};
 use crate::archive::Found;
 use crate::build::DISK_STAGING;
+use crate::guest::random::hooks;
 use crate::sandbox::VARIABLES;
 use crate::trees::IDENTITY_FILES;
 
 /// Paths that the agent adds to a disk, besides [`OWN_FILES`].
-const AGENT_FILES: [&str; 8] = [
+const AGENT_FILES: [&str; 9] = [
     DISK_STAGING,
     VARIABLES,
+    "/usr/lib/farfork/__pycache__",
     "/usr/lib/farfork/main.js",
     "/usr/lib/farfork/main.py",
     "/usr/lib/farfork/package.json",
@@ -91,7 +93,7 @@ fn entries(root: &Path, directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(root.join(directory))? {
         let name = directory.join(entry?.file_name());
-        if !is_among(&name, &OWN_FILES) && !is_among(&name, &AGENT_FILES) {
+        if !is_among(&name, &OWN_FILES) && !is_among(&name, &AGENT_FILES) && !hooks::is_link(&root.join(&name)) {
             names.push(name);
         }
     }
