@@ -130,21 +130,74 @@ fn patch_is_applied_by_git(node: &Node, machine: &str) {
     assert!(at("new/link").is_symlink() && at("script").metadata().unwrap().mode() & 0o100 != 0);
 }
 
+/// Opens files and writes `old` to them. Each function in `writers` then writes `new`, in a way that causes no event.
+const HOLDERS: &str = r"
+import ctypes, mmap, os, struct
+libc = ctypes.CDLL(None)
+libc.mmap.restype = ctypes.c_void_p
+mappings = []
+
+def create(path, flags=os.O_RDWR):
+    fd = os.open(path, flags | os.O_CREAT)
+    os.write(fd, b'old')
+    return fd
+
+def mapped(path, finish):
+    fd = create(path)
+    at = ctypes.c_void_p(libc.mmap(None, 3, 3, mmap.MAP_SHARED, fd, 0))
+    os.close(fd)
+    mappings.append(at)
+    ctypes.memmove(at, b'old', 3)
+    return lambda: (ctypes.memmove(at, b'new', 3), finish(at))
+
+def asynchronous(fd):
+    context = ctypes.c_ulong()
+    data = ctypes.create_string_buffer(b'new')
+    block = ctypes.create_string_buffer(struct.pack('QIIHhIQQ24x', 0, 0, 0, 1, 0, fd, ctypes.addressof(data), 3))
+    assert libc.syscall(206, 1, ctypes.byref(context)) == 0
+    assert libc.syscall(209, context, 1, ctypes.byref(ctypes.pointer(block))) == 1
+    assert libc.syscall(207, context) == 0
+
+def remapped(fd):
+    with mmap.mmap(fd, 0) as view:
+        view[:3] = b'new'
+
+opened = create('/held/open')
+write_only = create('/held/asynchronous', os.O_WRONLY)
+writers = [
+    lambda: remapped(opened),
+    lambda: asynchronous(write_only),
+    mapped('/held/protected', lambda at: libc.mprotect(at, 3, 1)),
+    mapped('/bound/aliased', lambda at: None),
+    *(mapped(f'{directory}/closed', lambda at: libc.munmap(at, 3)) for directory in ['/held', '/volume', '/dev/shm']),
+]
+";
+
 #[test]
-fn real_write_through_a_closed_mapping_of_an_open_file_is_merged() {
-    let node = node_with(PYTHON);
+fn real_writes_to_mapped_and_open_files_are_merged() {
+    let cluster = Cluster::for_linux("held-files", 1, 1);
+    let node = cluster.node(0);
+    provide(node, PYTHON);
+    node.json(&["volume", "create", "data", "--size", "16MiB"]);
+
     let parent = only_child(&node.json(&["fork", PYTHON.name]));
-    // The diff moves the file's creation to the journal, before the branch.
-    sh(&node, &parent, "mount -o remount,rw / && echo old >/data");
-    assert_eq!(changes(&node.json(&["diff", &parent, "--path", "/data"])), ["added /data"]);
-    let child = branch(&node, &parent);
-    eval(
-        &node,
-        &child,
-        "import mmap; file = open('/data', 'r+b'); view = mmap.mmap(file.fileno(), 0); view[:3] = b'new'; view.close()",
-    );
-    node.json(&["merge", &child, "--into", &parent, "--path", "/data"]);
-    assert_eq!(sh(&node, &parent, "cat /data"), "new");
+    sh(node, &parent, "mount -o remount,rw / && mkdir /held /bound && mount --bind /held /bound");
+    node.json(&["volume", "attach", &parent, "data:/volume:cow"]);
+    eval(node, &parent, HOLDERS);
+    // The diff moves the creation of the files to the journal, before the branch.
+    assert_eq!(changes(&node.json(&["diff", &parent, "--path", "/held/open"])), ["added /held/open"]);
+
+    let child = branch(node, &parent);
+    eval(node, &child, "for write in writers: write()");
+    let scope = ["--path", "/held", "--path", "/volume", "--path", "/dev/shm"];
+
+    // Now neither side holds these files, and their times are equal.
+    eval(node, &parent, "for at in mappings[-3:]: libc.munmap(at, 3)");
+    let found = changes(&node.json(&[&["diff", &parent, &child][..], &scope[..]].concat()));
+    assert_eq!(found.len(), 7, "{found:?}");
+
+    node.json(&[&["merge", &child, "--into", &parent][..], &scope[..]].concat());
+    assert_eq!(sh(node, &parent, "cat /held/* /volume/closed /dev/shm/closed"), "new".repeat(7));
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Keeps the journal of the root file system up to date, with fanotify, and knows the writable volumes, which have none.
+//! Keeps the journal up to date, with fanotify. It has every change of the root file system. Of the writable volumes, which a diff
+//! scans, it has the files that were closed after writing, since a write through a mapping need not change a file's times.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File};
@@ -6,15 +7,18 @@ use std::io::{self, Read};
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags};
+use rustix::fs::{AtFlags, CWD, StatxFlags};
+use rustix::io::Errno;
 use rustix::rand::GetRandomFlags;
 use types::volume::{Mode, Mount};
 
-use super::freezer::{processes, read_of_process};
+use super::freezer::processes;
 use super::streams::wait_for;
 use crate::sys;
 use crate::trees::{IDENTITY_FILES, Journal, is_ignored};
@@ -23,11 +27,14 @@ use crate::trees::{IDENTITY_FILES, Journal, is_ignored};
 const COLLECT_DELAY: Duration = Duration::from_millis(200);
 const WRITES: u64 = libc::FAN_MODIFY | libc::FAN_CLOSE_WRITE;
 const ENTRY_CHANGES: u64 = libc::FAN_CREATE | libc::FAN_DELETE | libc::FAN_MOVE;
-/// Offset of the directory's handle in an event: after the event's header, the record's header and the file system's ID.
-const HANDLE_OFFSET: usize = 24 + 4 + 8;
+/// Offset of the file system's ID in an event: after the event's header and the record's header. The directory's handle follows.
+const FILE_SYSTEM_OFFSET: usize = 24 + 4;
+const HANDLE_OFFSET: usize = FILE_SYSTEM_OFFSET + 8;
 /// Offset of the type of an event's first record, and the type of a record that has a file's own handle.
 const RECORD_TYPE_OFFSET: usize = 24;
 const RECORD_OF_FILE: u8 = 1;
+/// The type of a `file_handle` that consists of an inode number and a generation.
+const FILEID_INO32_GEN: u32 = 1;
 
 /// The journal and its source.
 #[derive(Default)]
@@ -36,8 +43,24 @@ pub(super) struct Changes {
     pub(super) journal: Mutex<Journal>,
     /// The fanotify group and the root directory.
     source: Option<(File, File)>,
-    /// The writable volumes, each with its device number.
-    volumes: Mutex<Vec<(Mount, u64)>>,
+    volumes: Mutex<Vec<Volume>>,
+}
+
+/// A writable volume. It may have been unmounted since.
+#[derive(Clone)]
+struct Volume {
+    mount: Mount,
+    device: u64,
+    /// The ID of its file system, as in events.
+    file_system: u64,
+}
+
+/// A file that a process has opened for writing.
+struct Held {
+    /// Its path in the process's mount namespace.
+    path: Vec<u8>,
+    device: u64,
+    inode: u64,
 }
 
 impl Changes {
@@ -61,21 +84,46 @@ impl Changes {
 
     /// Records a volume that has just been mounted.
     pub(super) fn add_volume(&self, mount: &Mount) -> io::Result<()> {
-        if mount.mode != Mode::ReadOnly {
-            self.volumes.lock().push((mount.clone(), fs::metadata(&mount.path)?.dev()));
+        if mount.mode == Mode::ReadOnly {
+            return Ok(());
         }
-        Ok(())
+
+        let device = fs::metadata(&mount.path)?.dev();
+        let file_system = rustix::fs::statvfs(mount.path.as_str())?.f_fsid;
+        self.volumes.lock().push(Volume { mount: mount.clone(), device, file_system });
+
+        let Some((group, _)) = &self.source else { return Ok(()) };
+        sys::fanotify_mark(group, libc::FAN_MARK_FILESYSTEM, libc::FAN_CLOSE_WRITE, &mount.path)
     }
 
     /// Returns the writable volumes that no program has moved, covered or unmounted, with symbolic links in their paths
     /// resolved.
     pub(super) fn volumes(&self) -> Vec<Mount> {
-        let locate = |(mount, device): &(Mount, u64)| {
+        let locate = |Volume { mount, device, .. }: &Volume| {
             let path = fs::canonicalize(&mount.path).ok()?.into_os_string().into_string().ok()?;
             let is_there = fs::metadata(&path).ok()?.dev() == *device && !is_ignored(path.as_bytes());
             is_there.then(|| Mount { path, ..mount.clone() })
         };
         self.volumes.lock().iter().filter_map(locate).collect()
+    }
+
+    /// Returns the files that processes have opened for writing. A write through a mapping, or by asynchronous I/O, causes no
+    /// event until the file is both unmapped and closed.
+    pub(super) fn held_files(&self) -> Vec<Vec<u8>> {
+        // Without a journal, a diff reads every file.
+        let Some((_, root)) = &self.source else { return Vec::new() };
+        let volumes: Vec<File> = self.volumes.lock().iter().filter_map(Volume::open).collect();
+        let disks: HashMap<u64, &File> =
+            volumes.iter().chain([root]).filter_map(|disk| Some((disk.metadata().ok()?.dev(), disk))).collect();
+
+        let mut paths = BTreeSet::new();
+        for held in processes().flat_map(|(pid, _)| held_by(pid)) {
+            let Some(disk) = disks.get(&held.device) else { continue };
+            // The process may know the file by another path, as in a bind mount.
+            paths.extend(name_of_inode(disk, held.inode));
+            paths.insert(held.path);
+        }
+        paths.into_iter().filter(|path| !is_ignored(path)).collect()
     }
 
     /// Prepares for forks, so that a child has nothing to collect until its programs write.
@@ -111,7 +159,7 @@ impl Changes {
                 queued = queued.saturating_sub(24);
                 // A file that has lost a name may have been written through it, so one of its other names is recorded.
                 if let Some(handle) = relinked_file(event) {
-                    match remaining_name(root, handle) {
+                    match self.volume_of(event).and_then(|volume| remaining_name(volume.as_ref().unwrap_or(root), handle)) {
                         Ok(path) => paths.extend(path.map(|path| (path, false))),
                         Err(error) => is_complete &= error.raw_os_error() == Some(libc::ESTALE),
                     }
@@ -121,7 +169,8 @@ impl Changes {
                     is_complete = false;
                     continue;
                 };
-                match directories.entry(handle.to_vec()).or_insert_with(|| path_of(root, handle)) {
+                let locate = || self.volume_of(event).and_then(|volume| path_of(volume.as_ref().unwrap_or(root), handle));
+                match directories.entry((file_system_of(event), handle.to_vec())).or_insert_with(locate) {
                     Ok(directory) => {
                         let path = if name == b"." { directory.clone() } else { [directory, &b"/"[..], name].concat() };
                         let is_tree = mask & libc::FAN_ONDIR != 0 && mask & ENTRY_CHANGES != 0;
@@ -135,6 +184,33 @@ impl Changes {
         if !paths.is_empty() || !is_complete {
             journal.record(batch_id(), paths, is_complete);
         }
+    }
+
+    /// Opens the volume of an event, or returns `None` for the root file system. Fails with `ESTALE` if the volume is gone.
+    fn volume_of(&self, event: &[u8]) -> io::Result<Option<File>> {
+        let id = file_system_of(event);
+        let mounts: Vec<Volume> = self.volumes.lock().iter().filter(|volume| Some(volume.file_system) == id).cloned().collect();
+        if mounts.is_empty() {
+            return Ok(None);
+        }
+
+        let volume = mounts.iter().rev().find_map(Volume::open).ok_or(Errno::STALE)?;
+        Ok(Some(volume))
+    }
+}
+
+impl Volume {
+    /// Opens the mount point, if the volume is still there. It cannot be unmounted while the file is open.
+    fn open(&self) -> Option<File> {
+        let path = self.mount.path.as_str();
+        let (device, _) = identify(Path::new(path))?;
+        if device != self.device {
+            return None;
+        }
+
+        // A later volume may have the same path and device number.
+        let root = File::open(path).ok()?;
+        (rustix::fs::fstatvfs(&root).ok()?.f_fsid == self.file_system).then_some(root)
     }
 }
 
@@ -155,6 +231,10 @@ fn events(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
         bytes = rest;
         Some(event)
     })
+}
+
+fn file_system_of(event: &[u8]) -> Option<u64> {
+    Some(u64::from_ne_bytes(*event.get(FILE_SYSTEM_OFFSET..)?.first_chunk()?))
 }
 
 /// Returns an event's mask, the `file_handle` of its directory, and its name. The event of a full queue has no directory.
@@ -193,36 +273,52 @@ fn path_of(root: &File, handle: &[u8]) -> io::Result<Vec<u8>> {
     Ok(if path == b"/" { Vec::new() } else { path })
 }
 
-/// Returns the files that processes may have written through a mapping. That causes no event until the file is both unmapped and
-/// closed.
-pub(super) fn mapped_files() -> Vec<Vec<u8>> {
-    let of_process = |(pid, _)| [open_for_update(pid), shared_in(&read_of_process(pid, "maps"))].concat();
-    let files: BTreeSet<Vec<u8>> = processes().flat_map(of_process).collect();
-    files.into_iter().filter(|path| !is_ignored(path)).collect()
+/// Returns one of the paths of an inode of ext4.
+fn name_of_inode(disk: &File, inode: u64) -> Option<Vec<u8>> {
+    // The handle's length and type come first. Generation 0 matches every generation.
+    let handle = [8, FILEID_INO32_GEN, u32::try_from(inode).ok()?, 0].map(u32::to_ne_bytes);
+    remaining_name(disk, handle.as_flattened()).ok()?
 }
 
-/// Returns the files that a process has open for reading and writing, which a writable mapping requires.
-fn open_for_update(pid: i32) -> Vec<Vec<u8>> {
-    let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-    // The mode of a descriptor's link shows how the file was opened.
-    let updating = descriptors.filter(|link| link.metadata().is_ok_and(|link| link.mode() & 0o600 == 0o600));
-    let targets = updating.filter_map(|link| Some(fs::read_link(link.path()).ok()?.into_os_string().into_vec()));
-    targets.filter(|target| target.starts_with(b"/")).collect()
+/// Returns a file's device and inode numbers. Follows links, and does not wait for a stopped FUSE server.
+fn identify(path: &Path) -> Option<(u64, u64)> {
+    let found = rustix::fs::statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::INO).ok()?;
+    Some((rustix::fs::makedev(found.stx_dev_major, found.stx_dev_minor), found.stx_ino))
 }
 
-fn shared_in(maps: &[u8]) -> Vec<Vec<u8>> {
-    let path = |line: &[u8]| {
-        let [_, b'w', _, b's'] = line.split(|byte| *byte == b' ').nth(1)? else { return None };
-        Some(line[line.iter().position(|byte| *byte == b'/')?..].to_vec())
+/// Returns the files that a process has opened for writing, and of which it still has a descriptor or a mapping. A read-only
+/// mapping counts too, since it may have been writable.
+fn held_by(pid: i32) -> Vec<Held> {
+    let entries = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten();
+    // Once the first thread has exited, only the others have the files.
+    let mut threads = entries(format!("/proc/{pid}/task").into()).map(|thread| Path::new("/proc").join(thread.file_name()));
+    let Some(thread) = threads.find(|thread| thread.join("exe").read_link().is_ok()) else { return Vec::new() };
+
+    let describe = |link: fs::DirEntry| {
+        let (device, inode) = identify(&link.path())?;
+        Some(Held { path: link.path().read_link().ok()?.into_os_string().into_vec(), device, inode })
     };
-    maps.split(|byte| *byte == b'\n').filter_map(path).collect()
+    let links = entries(thread.join("fd")).chain(entries(thread.join("map_files")));
+    // The mode of a link shows how the file was opened.
+    links.filter(|link| link.metadata().is_ok_and(|link| link.mode() & 0o200 != 0)).filter_map(describe).collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::ffi::OsStrExt;
+
+    use super::*;
+
     #[test]
-    fn only_shared_writable_mappings_count() {
-        let maps = b"1-2 rw-s 0 fe:00 7   /data/my db\n2-3 rw-p 0 fe:00 8   /lib/libc.so\n3-4 r--s 0 fe:00 9   /locale\n";
-        assert_eq!(super::shared_in(maps), [b"/data/my db"]);
+    fn only_files_that_are_open_for_writing_are_held() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().canonicalize().unwrap().join("new\nline");
+        fs::write(&path, "").unwrap();
+
+        for (reads, writes) in [(true, false), (false, true), (true, true)] {
+            let _file = File::options().read(reads).write(writes).open(&path).unwrap();
+            let held = held_by(std::process::id().cast_signed());
+            assert_eq!(held.iter().any(|held| held.path == path.as_os_str().as_bytes()), writes, "{reads} {writes}");
+        }
     }
 }

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags};
 use vsock::VsockStream;
 
-use super::changes::mapped_files;
 use super::response::{refused, respond};
 use super::streams::wait_for;
 use super::{Guest, gate, log};
@@ -53,13 +52,13 @@ fn serve_with(guest: &Guest, volumes: &[String], stream: &mut VsockStream, reque
 }
 
 fn root<'a>(guest: &'a Guest, volumes: &[String], is_writable: bool) -> Local<'a> {
-    // In this order, a file that is unmapped in between has its event.
-    let mapped = mapped_files();
+    // In this order, a file that is closed in between has its event.
+    let held = guest.changes.held_files();
     guest.changes.collect();
 
     let in_memory = SCRATCH_DIRECTORIES.into_iter().filter(|path| is_in_memory(path));
     let mounts = volumes.iter().map(String::as_str).chain(in_memory).map(|path| path.as_bytes().to_vec()).collect();
-    Local::new(Path::new("/"), &guest.changes.journal, mapped, is_writable).with_volumes(mounts)
+    Local::new(Path::new("/"), &guest.changes.journal, held, is_writable).with_volumes(mounts)
 }
 
 /// Whether a directory is on a tmpfs or an overlay. Only the devices of disks have a major number.

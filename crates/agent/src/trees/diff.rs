@@ -89,7 +89,7 @@ fn candidates(old: &mut dyn Tree, new: &mut dyn Tree) -> io::Result<Candidates> 
 }
 
 /// Compares these paths, and everything below those that are marked. Files with the same inode and times count as equal, unless
-/// `is_suspect` returns true for their path.
+/// `is_suspect` returns true for their path, or they are in memory, where a write through a mapping need not change the times.
 fn compare(
     old: &mut dyn Tree,
     new: &mut dyn Tree,
@@ -124,7 +124,8 @@ fn compare(
             let has_same_content = match (&old, &new) {
                 (None, None) => continue,
                 (Some(old), Some(new)) if old.resembles(new) => {
-                    let is_untouched = (old.inode, old.times) == (new.inode, new.times) && !is_suspect(&path);
+                    let is_untouched =
+                        (old.inode, old.times) == (new.inode, new.times) && !new.is_in_memory() && !is_suspect(&path);
                     if old.is_file() && old.size > 0 && !is_untouched {
                         unread.push(path.clone());
                     } else if is_alike(old, new) {

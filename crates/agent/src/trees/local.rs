@@ -18,8 +18,8 @@ use super::apply::Transaction;
 use super::filter::{STAGING, is_ignored};
 use super::journal::Journal;
 use super::tree::{
-    CONTENT_BYTES_MAX, Changed, Node, Range, Request, Response, Step, Tree, TreePath, ancestors, at, is_valid, is_within,
-    volume_of,
+    CONTENT_BYTES_MAX, Changed, LAYER_BITS, Node, Range, Request, Response, Step, Tree, TreePath, ancestors, at, is_valid,
+    is_within, volume_of,
 };
 use crate::archive::attributes;
 use crate::compare::{HOSTS, Hosts, split_hosts};
@@ -32,7 +32,7 @@ pub(crate) struct Local<'a> {
     root: &'a Path,
     journal: &'a Mutex<Journal>,
     /// Files that may change without an entry in the journal.
-    mapped: Vec<TreePath>,
+    held: Vec<TreePath>,
     /// Mount points of the volumes and scratch directories that are part of the tree.
     volumes: Vec<TreePath>,
     /// `None` if the tree is read-only.
@@ -40,14 +40,8 @@ pub(crate) struct Local<'a> {
 }
 
 impl<'a> Local<'a> {
-    pub(crate) fn new(root: &'a Path, journal: &'a Mutex<Journal>, mapped: Vec<TreePath>, is_writable: bool) -> Self {
-        Self {
-            root,
-            journal,
-            mapped,
-            volumes: Vec::new(),
-            transaction: is_writable.then(|| Transaction::new(root, Vec::new())),
-        }
+    pub(crate) fn new(root: &'a Path, journal: &'a Mutex<Journal>, held: Vec<TreePath>, is_writable: bool) -> Self {
+        Self { root, journal, held, volumes: Vec::new(), transaction: is_writable.then(|| Transaction::new(root, Vec::new())) }
     }
 
     /// Makes the volumes at these mount points part of the tree.
@@ -62,10 +56,10 @@ impl<'a> Local<'a> {
 
     fn changed_after(&self, batch: Option<u64>) -> Changed {
         let mut changed = self.journal.lock().changed_after(batch);
-        changed.paths.extend(self.mapped.iter().map(|path| (path.clone(), false)));
+        changed.paths.extend(self.held.iter().map(|path| (path.clone(), false)));
         // Writes to it cause no events, since each fork makes one.
         changed.paths.push((HOSTS.as_bytes().to_vec(), false));
-        // The journal covers only the root file system.
+        // The journal is complete only for the root file system.
         changed.paths.extend(self.volumes.iter().map(|path| (path.clone(), true)));
         changed
     }
@@ -243,7 +237,7 @@ fn stat(root: &Path, path: &[u8], is_entered: bool) -> io::Result<Option<Node>> 
             _ => (rustix::fs::makedev(found.stx_rdev_major, found.stx_rdev_minor), Vec::new()),
         };
         // The layers of an overlay have devices without a major number, and their inode numbers overlap.
-        let layer = if found.stx_dev_major == 0 { u64::from(found.stx_dev_minor) << 36 } else { 0 };
+        let layer = if found.stx_dev_major == 0 { u64::from(found.stx_dev_minor) << LAYER_BITS.start } else { 0 };
         Ok(Some(Node {
             mode: found.stx_mode.into(),
             owner: (found.stx_uid, found.stx_gid),

@@ -20,6 +20,8 @@ pub(crate) type Batch = (u64, u64);
 pub(super) const PATHS_MAX: usize = 512;
 /// Maximum bytes of file content in a request or response.
 pub(super) const CONTENT_BYTES_MAX: u64 = 1 << 20;
+/// The bits of [`Node::inode`] that have the device of a tmpfs, or of an overlay's layer. They are 0 on a disk.
+pub(super) const LAYER_BITS: std::ops::Range<u32> = 36..56;
 
 /// A file of any type.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,6 +55,10 @@ impl Node {
 
     pub(super) fn is_mounted(&self) -> bool {
         self.mode == 0
+    }
+
+    pub(super) fn is_in_memory(&self) -> bool {
+        self.inode & ((1_u64 << LAYER_BITS.end) - (1_u64 << LAYER_BITS.start)) != 0
     }
 
     pub(super) fn has_metadata_of(&self, other: &Self) -> bool {
