@@ -10,9 +10,8 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, FileExt, PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
-use rustix::fs::{CWD, FileType, Mode, RenameFlags, XattrFlags};
+use rustix::fs::{AtFlags, CWD, FileType, Mode, RenameFlags, Timespec, Timestamps, UTIME_OMIT, XattrFlags};
 
 use super::filter::STAGING;
 use super::tree::{Node, Step, TreePath, at, is_valid, volume_of};
@@ -103,14 +102,14 @@ impl Transaction {
                 return Err(at(&step.path, io::Error::other("it has changed during the merge, or is a mount point")));
             }
         }
-        // All files get the same time, so that build tools see them as newer than the target's, and none as newer than another.
-        let (now, mut prepared) = (SystemTime::now(), HashSet::new());
+
+        let mut prepared = HashSet::new();
         for (index, step) in steps.iter().enumerate().filter(|(_, step)| is_replaced(step)) {
             let volume = volume_of(&self.volumes, &step.path);
             let staging = self.create_staging(volume)?;
             let Some(new) = &step.new else { continue };
             let content = step.content.map(|number| (staging.join(number.to_string()), prepared.insert(number)));
-            prepare(&staging.join(format!("new-{index}")), new, content, now).map_err(|error| at(&step.path, error))?;
+            prepare(&staging.join(format!("new-{index}")), new, content).map_err(|error| at(&step.path, error))?;
         }
         let mut undo = Vec::new();
         let Err(error) = self.swap(&steps, &mut undo) else { return Ok(()) };
@@ -159,6 +158,13 @@ impl Transaction {
                 (_, None) => {}
             }
         }
+
+        // The entries of the new directories have changed their times.
+        for step in steps.iter().filter(|step| is_replaced(step)) {
+            if let Some(new) = step.new.as_ref().filter(|new| new.is_directory()) {
+                set_modified(&location(step), new).map_err(|error| at(&step.path, error))?;
+            }
+        }
         Ok(())
     }
 }
@@ -178,19 +184,29 @@ fn is_replaced(step: &Step) -> bool {
 }
 
 /// Creates a file. `content` is its staged content, and whether this is its first name.
-fn prepare(location: &Path, node: &Node, content: Option<(PathBuf, bool)>, now: SystemTime) -> io::Result<()> {
+fn prepare(location: &Path, node: &Node, content: Option<(PathBuf, bool)>) -> io::Result<()> {
     match (node.kind(), content) {
         (_, Some((content, false))) => return fs::hard_link(content, location),
         (_, Some((content, true))) => {
-            let file = File::options().write(true).open(&content)?;
-            file.set_len(node.size).and_then(|()| file.set_modified(now))?;
+            File::options().write(true).open(&content)?.set_len(node.size)?;
             fs::hard_link(content, location)?;
         }
         (FileType::Directory, None) => fs::create_dir(location)?,
         (FileType::Symlink, None) => symlink(OsStr::from_bytes(&node.target), location)?,
         (kind, None) => rustix::fs::mknodat(CWD, location, kind, Mode::empty(), node.size)?,
     }
-    set_metadata(location, &Node::default(), node)
+
+    set_metadata(location, &Node::default(), node)?;
+    set_modified(location, node)
+}
+
+fn set_modified(location: &Path, node: &Node) -> io::Result<()> {
+    let (seconds, nanoseconds) = node.times[0];
+    let times = Timestamps {
+        last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT },
+        last_modification: Timespec { tv_sec: seconds, tv_nsec: nanoseconds.into() },
+    };
+    Ok(rustix::fs::utimensat(CWD, location, &times, AtFlags::SYMLINK_NOFOLLOW)?)
 }
 
 /// Sets the owner first, because that clears the set-user-ID bit and capabilities.

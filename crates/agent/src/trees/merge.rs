@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::diff::{Differences, differences};
 use super::filter::Filter;
@@ -272,6 +273,8 @@ impl Merger<'_> {
         let mut staged: HashMap<(u64, u32, (u32, u32)), u32> = HashMap::new();
         // The same for the inodes of the target whose lines were merged.
         let mut staged_text = HashMap::new();
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+
         for (number, (path, Entry { ours, leaf, directory })) in (0..).zip(self.entries) {
             let (new, content) = match leaf {
                 Some((node, Content::Of(Side::Theirs))) if node.is_file() => {
@@ -279,7 +282,9 @@ impl Merger<'_> {
                     copied.extend((first == number).then(|| (path.clone(), node.size, number)));
                     (Some(node), Some(first))
                 }
-                Some((node, Content::Merged(data))) => {
+                Some((mut node, Content::Merged(data))) => {
+                    // Neither side has had this content, so it is newer than all that they have built.
+                    node.times[0] = (now.as_secs().cast_signed(), now.subsec_nanos());
                     let first = *staged_text.entry((node.inode, node.mode, node.owner, blake3::hash(&data))).or_insert(number);
                     merged.extend((first == number).then_some((number, data)));
                     (Some(node), Some(first))

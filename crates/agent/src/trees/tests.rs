@@ -448,6 +448,26 @@ fn extended_attributes_are_compared_and_merged() {
 }
 
 #[test]
+fn merged_files_keep_the_time_of_the_source_unless_their_lines_are_merged() {
+    let base = files(&[("/both", "1\n2\n3\n"), ("/changed", "1")]);
+    let ours = files(&[("/both", "a\n2\n3\n"), ("/changed", "1")]);
+    let mut theirs = files(&[("/both", "1\n2\nc\n"), ("/changed", "22"), ("/new/file", "1")]);
+    theirs.insert(b"/link".to_vec(), (LINK, b"changed".to_vec()));
+    let sides = Sides::new([&base, &ours, &theirs]);
+
+    let past = std::time::UNIX_EPOCH + std::time::Duration::new(1000, 123_456_789);
+    let copied = ["changed", "link", "new", "new/file"];
+    for (side, name) in copied.map(|name| (2, name)).into_iter().chain([(1, "both"), (2, "both")]) {
+        fs::set_times_nofollow(sides.roots[side].join(name), fs::FileTimes::new().set_modified(past)).unwrap();
+    }
+
+    assert!(sides.merge(None).is_empty());
+    let modified = |name: &str| sides.roots[1].join(name).symlink_metadata().unwrap().modified().unwrap();
+    assert_eq!(copied.map(modified), [past; 4]);
+    assert!(modified("both") > past);
+}
+
+#[test]
 fn new_hard_link_to_an_unchanged_file_stays_a_link() {
     let base = files(&[("/a", "1")]);
     let sides = Sides::new([&base, &base, &base]);
