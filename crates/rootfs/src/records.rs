@@ -90,6 +90,9 @@ impl Records {
                     self.attributes.push((name.to_vec(), value.to_vec()));
                 } else if let Some(name) = key.strip_prefix(b"LIBARCHIVE.xattr.") {
                     self.attributes.push((percent_decode(name).collect(), STANDARD_NO_PAD_INDIFFERENT.decode(value).ok()?));
+                } else if let Some(name) = key.strip_prefix(b"FARFORK.xattr.") {
+                    // farfork's own archives have this form for a name or a value with a newline.
+                    self.attributes.push((hex::decode(name).ok()?, hex::decode(value).ok()?));
                 }
             }
         }

@@ -13,8 +13,9 @@ use tar::{Builder, Entry};
 /// Linux's limit on the value of an extended attribute, and on the list of their names.
 const BYTES_MAX: usize = 64 << 10;
 /// Prefix of an attribute's record, as GNU tar and Docker write it.
-const PLAIN_PREFIX: &str = "SCHILY.xattr.";
+pub(crate) const PLAIN_PREFIX: &str = "SCHILY.xattr.";
 /// Prefix of a record whose name and value are in hexadecimal. The `tar` crate cannot read a record that has a newline.
+/// The crate `rootfs` reads both forms too.
 const HEX_PREFIX: &str = "FARFORK.xattr.";
 /// Attributes that SELinux and NFS give every file, and that mean nothing elsewhere.
 const NOT_COPIED: [&str; 2] = ["security.selinux", "system.nfs4_"];

@@ -54,7 +54,9 @@ fn text_acls_are_stored_in_ext4_format() {
     let tar = tar.with("bsd/", Directory, 0o755, "", &[("SCHILY.acl.default", bsd), ("LIBARCHIVE.xattr.user.a%3Db", b"MQ")]);
     let tar = pax(tar, "plain", &[("SCHILY.acl.access", b"user::rwx,group::r-x,other::r-x"), ("SCHILY.acl.default", b"")]);
     let tar = pax(tar, "named", &[("SCHILY.acl.access", b"user::rw-,user:games:r--,group::r--,mask::r--,other::---")]);
+    let tar = pax(tar, "own", &[("FARFORK.xattr.757365722e6b", b"310a")]);
     let image = made(&archive(work.path(), tar.end()));
+    assert!(debugfs(&image, "ea_list /own").contains("user.k (2)"));
     for (path, name) in [("/gnu", "posix_acl_access"), ("/bsd", "posix_acl_default")] {
         let listed = debugfs(&image, &format!("ea_list {path}"));
         assert!(listed.contains(&format!("system.{name} (28) = {STORED}")), "{listed}");

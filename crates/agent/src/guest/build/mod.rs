@@ -22,9 +22,6 @@ use crate::build::BuildRequest;
 use crate::protocol::FrameError;
 pub(super) use mounts::Mounts;
 
-/// Prefix of the extended headers that carry extended attributes.
-const ATTRIBUTE_PREFIX: &str = "SCHILY.xattr.";
-
 pub(super) fn serve(guest: &Guest, stream: &mut VsockStream, request: BuildRequest) -> Result<(), FrameError> {
     let result = match request {
         BuildRequest::Unpack(order) => {

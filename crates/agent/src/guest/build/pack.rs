@@ -9,24 +9,31 @@ use std::path::{Path, PathBuf};
 use tar::{Builder, EntryType};
 
 use super::super::container::context;
-use super::ATTRIBUTE_PREFIX;
+use crate::archive::attributes::{self, Attributes, PLAIN_PREFIX};
 use crate::archive::{Found, Preserve, Walk};
 use crate::build::{DIRECTORY_PREFIX, ENVIRONMENT_FILE, FILE_PREFIX, IMAGE_FILE, MULTILINE_FILE, START_FILE};
 
 /// Files that describe this image, and would misdescribe the one that they are copied to.
 pub(super) const OWN_FILES: [&str; 4] = [ENVIRONMENT_FILE, MULTILINE_FILE, IMAGE_FILE, START_FILE];
-/// Linux's limit on the size of an extended attribute, and of the list of their names.
-const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 
 pub(super) struct Packer<W: Write> {
     pub(super) builder: Builder<W>,
     /// The first name in the archive of each inode that has several.
     linked: HashMap<u64, PathBuf>,
-    buffer: Vec<u8>,
+    reader: Reader,
+}
+
+/// The program that reads an archive.
+#[derive(Clone, Copy)]
+enum Reader {
+    /// An agent, which needs an encoding for attributes that have a newline.
+    Agent,
+    /// Any implementation of tar, which does not know that encoding.
+    Any,
 }
 
 pub(super) fn pack<W: Write>(to: W, patterns: &[String]) -> io::Result<W> {
-    let mut packer = Packer::new(to);
+    let mut packer = Packer { reader: Reader::Agent, ..Packer::new(to) };
     for pattern in patterns {
         let matches: Vec<PathBuf> = match pattern.contains(['*', '?', '[']) {
             true => glob::glob(pattern).map_err(io::Error::other)?.flatten().filter(|path| path.exists()).collect(),
@@ -41,7 +48,7 @@ pub(super) fn pack<W: Write>(to: W, patterns: &[String]) -> io::Result<W> {
 
 impl<W: Write> Packer<W> {
     pub(super) fn new(to: W) -> Self {
-        Self { builder: Builder::new(to), linked: HashMap::new(), buffer: vec![0; ATTRIBUTE_BYTES_MAX] }
+        Self { builder: Builder::new(to), linked: HashMap::new(), reader: Reader::Any }
     }
 
     /// Packs a file or the content of a directory. Only a link in `path` itself is followed.
@@ -74,7 +81,7 @@ impl<W: Write> Packer<W> {
     /// Packs one entry. If its file has been deleted meanwhile, this fails before anything is written.
     pub(super) fn append(&mut self, found: &Found) -> io::Result<()> {
         let opened = found.open()?;
-        let attributes = self.attributes(&found.path)?;
+        let attributes = attributes::read(&found.path)?;
 
         if found.metadata.is_file() && found.metadata.nlink() > 1 {
             match self.linked.entry(found.metadata.ino()) {
@@ -87,18 +94,18 @@ impl<W: Write> Packer<W> {
             }
         }
 
-        self.builder.append_pax_extensions(attributes.iter().map(|(key, value)| (key.as_str(), &value[..])))?;
+        match self.reader {
+            Reader::Agent => attributes::append(&mut self.builder, &attributes)?,
+            Reader::Any => self.append_plain(&attributes)?,
+        }
         opened.append(&mut self.builder, Preserve::Owners)
     }
 
-    fn attributes(&mut self, path: &Path) -> io::Result<Vec<(String, Vec<u8>)>> {
-        let length = rustix::fs::llistxattr(path, &mut self.buffer[..]).unwrap_or(0);
-        let names = String::from_utf8_lossy(&self.buffer[..length]).into_owned();
-        let mut attributes = Vec::new();
-        for name in names.split_terminator('\0') {
-            let length = rustix::fs::lgetxattr(path, name, &mut self.buffer[..])?;
-            attributes.push((format!("{ATTRIBUTE_PREFIX}{name}"), self.buffer[..length].to_vec()));
+    fn append_plain(&mut self, attributes: &Attributes) -> io::Result<()> {
+        let mut records = Vec::new();
+        for (name, value) in attributes {
+            records.push((format!("{PLAIN_PREFIX}{}", str::from_utf8(name).map_err(io::Error::other)?), value));
         }
-        Ok(attributes)
+        self.builder.append_pax_extensions(records.iter().map(|(key, value)| (key.as_str(), value.as_slice())))
     }
 }

@@ -84,6 +84,20 @@ fn new_destination_does_not_get_the_mode_of_a_private_source() {
 }
 
 #[test]
+fn attribute_with_a_newline_is_copied() {
+    let directory = tempfile::tempdir().unwrap();
+    let at = |name: &str| format!("{}/{name}", directory.path().display());
+    fs::write(at("from"), "").unwrap();
+    if rustix::fs::setxattr(at("from"), "user.k", b"1\n2", rustix::fs::XattrFlags::empty()).is_err() {
+        return println!("SKIPPED: the temporary directory has no extended attributes");
+    }
+
+    let archive = pack(Vec::new(), &[at("from")]).unwrap();
+    unpack(&archive[..], &Unpack { destination: at("to"), ..Unpack::default() }).unwrap();
+    assert_eq!(rustix::fs::getxattr(at("to"), "user.k", &mut [0_u8; 8][..]), Ok(3));
+}
+
+#[test]
 fn conflicts_and_missing_sources_fail() {
     for (source, destination) in [("from/one", "to/taken"), ("from", "to/file"), ("from/one", "to/file/below"), ("none", "to")]
     {

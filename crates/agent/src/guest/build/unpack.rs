@@ -13,7 +13,7 @@ use tar::{Entry, EntryType};
 use super::super::container::context;
 use super::super::links::{Owner, create_directories};
 use super::super::users;
-use super::ATTRIBUTE_PREFIX;
+use crate::archive::attributes;
 use crate::build::{DISK_STAGING, FILE_PREFIX, Unpack};
 
 const WRITE_BYTES: usize = 64 << 10;
@@ -109,9 +109,8 @@ impl Unpacker<'_> {
         if !kind.is_symlink() {
             fs::set_permissions(target, Permissions::from_mode(self.order.mode.unwrap_or(header.mode()?) & 0o7777))?;
         }
-        for extension in entry.pax_extensions()?.into_iter().flatten().flatten() {
-            let Some(name) = extension.key().ok().and_then(|key| key.strip_prefix(ATTRIBUTE_PREFIX)) else { continue };
-            match rustix::fs::lsetxattr(target, name, extension.value_bytes(), XattrFlags::empty()) {
+        for (name, value) in attributes::of_entry(entry)? {
+            match rustix::fs::lsetxattr(target, &name[..], &value, XattrFlags::empty()) {
                 // Archives from other systems have attributes that Linux does not know.
                 Ok(()) | Err(rustix::io::Errno::OPNOTSUPP) => {}
                 Err(error) => return Err(error.into()),
