@@ -8,7 +8,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
 
-use agent::archive::Metered;
+use agent::archive::attributes::{self, Attributes, USER};
+use agent::archive::{Accepts, Metered, Omission};
 use hyper::StatusCode;
 
 use crate::error::{Error, Result};
@@ -21,10 +22,19 @@ const HEADER_BYTES_MAX: u64 = 1 << 20;
 const GZIP: [u8; 2] = [0x1f, 0x8b];
 const OTHER_FORMATS: [(&str, &[u8]); 3] = [("bzip2", b"BZh91AY"), ("xz", b"\xfd7zXZ\0"), ("zstd", b"\x28\xb5\x2f\xfd")];
 
-/// Digests of the type, permissions and content of entries, by their paths.
-pub(crate) type Index = BTreeMap<PathBuf, blake3::Hash>;
+/// The entries of an archive, by their paths.
+pub(crate) type Index = BTreeMap<PathBuf, Indexed>;
 pub(crate) type Entry<'a, 'b> = tar::Entry<'a, Metered<'b, BufReader<&'b File>>>;
 pub(crate) type Builder = tar::Builder<BufWriter<File>>;
+
+/// An entry of an [`Index`].
+#[derive(Clone)]
+pub(crate) struct Indexed {
+    /// Digest of the type, the permissions, the attributes in `user.` and the content. A hard link has that of its file.
+    digest: blake3::Hash,
+    /// The path of the entry that has the content, if this one is a hard link.
+    original: Option<PathBuf>,
+}
 
 pub(crate) fn too_large() -> Error {
     Error::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the archive is larger than {} GiB", BYTES_MAX >> 30))
@@ -102,6 +112,14 @@ pub(crate) fn write(fill: impl FnOnce(&mut Builder) -> Result<()>) -> Result<Fil
     Ok(writer.into_parts().0)
 }
 
+/// Packs a file or a directory of the host, and returns what the archive lacks.
+pub(crate) fn pack(source: PathBuf, name: PathBuf, links_and_attributes: bool) -> Result<(File, Vec<Omission>)> {
+    let archive = tempfile::tempfile()?;
+    let accepts = Accepts { links_and_attributes, ..Accepts::default() };
+    let omissions = agent::archive::write_copy(BufWriter::new(&archive), source, name, accepts)?;
+    Ok((archive, omissions))
+}
+
 /// Copies an entry under a name that is written exactly as given.
 pub(crate) fn append(builder: &mut Builder, name: &Path, entry: &mut Entry<'_, '_>) -> Result<()> {
     let mut extensions = vec![("path".to_owned(), name.as_os_str().as_bytes().to_vec())];
@@ -146,15 +164,36 @@ pub(crate) fn index(archive: &File) -> Result<Index> {
         let kind = entry.header().entry_type();
         let mode = entry.header().mode()?;
         let link = entry.link_name_bytes().unwrap_or_default().into_owned();
-        index.insert(below_root(&path), digest(kind, mode, &link, entry)?);
+
+        let indexed = if kind.is_hard_link() {
+            let original = below_root(&relative(&entry.link_name()?.unwrap_or_default())?);
+            let Some(Indexed { digest, original: None }) = index.get(&original) else {
+                return Err(Error::invalid(format!("the hard link {:.200} has no file", path.display().to_string())));
+            };
+            Indexed { digest: *digest, original: Some(original) }
+        } else {
+            let attributes = attributes::of_entry(entry)?;
+            Indexed { digest: digest(kind, mode, &link, &attributes, entry)?, original: None }
+        };
+        index.insert(below_root(&path), indexed);
         Ok(())
     })?;
     Ok(index)
 }
 
-fn digest(kind: tar::EntryType, mode: u32, link: &[u8], mut content: impl Read) -> io::Result<blake3::Hash> {
+fn digest(
+    kind: tar::EntryType,
+    mode: u32,
+    link: &[u8],
+    attributes: &Attributes,
+    mut content: impl Read,
+) -> io::Result<blake3::Hash> {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&[kind.as_byte()]).update(&(mode & 0o7777).to_le_bytes()).update(link);
+    for (name, value) in attributes.iter().filter(|(name, _)| name.starts_with(USER.as_bytes())) {
+        hasher.update(blake3::hash(name).as_bytes()).update(blake3::hash(value).as_bytes());
+    }
+
     io::copy(&mut content, &mut hasher)?;
     Ok(hasher.finalize())
 }
@@ -165,12 +204,13 @@ fn delete_unchanged(path: &Path, expected: &blake3::Hash) -> io::Result<()> {
     let Some(metadata) = path.symlink_metadata().ok().filter(|_| is_direct) else { return Ok(()) };
 
     let mode = metadata.mode();
+    let attributes = attributes::read(path)?;
     let actual = if metadata.is_dir() {
-        digest(tar::EntryType::Directory, mode, &[], io::empty())?
+        digest(tar::EntryType::Directory, mode, &[], &attributes, io::empty())?
     } else if metadata.is_symlink() {
-        digest(tar::EntryType::Symlink, mode, fs::read_link(path)?.as_os_str().as_bytes(), io::empty())?
+        digest(tar::EntryType::Symlink, mode, fs::read_link(path)?.as_os_str().as_bytes(), &attributes, io::empty())?
     } else if metadata.is_file() {
-        digest(tar::EntryType::Regular, mode, &[], File::open(path)?)?
+        digest(tar::EntryType::Regular, mode, &[], &attributes, File::open(path)?)?
     } else {
         return Ok(());
     };
@@ -200,37 +240,111 @@ pub(crate) fn unpack_changes(archive: &File, old: &Index, to: &Path, deletes: bo
 
     // The content of a directory comes before the directory.
     let deleted = old.iter().rev().filter(|(path, _)| deletes && !path.as_os_str().is_empty() && !new.contains_key(*path));
-    for (path, digest) in deleted {
-        let outcome = delete_unchanged(&to.join(path), digest);
+    for (path, indexed) in deleted {
+        let outcome = delete_unchanged(&to.join(path), &indexed.digest);
         failure = failure.or(outcome.err().map(|error| io::Error::other(format!("{}: {error}", path.display()))));
     }
 
-    let changed: BTreeSet<&Path> =
-        new.iter().filter(|(path, hash)| old.get(*path) != Some(hash)).map(|(path, _)| &**path).collect();
+    let Plan { written, links } = plan(old, &new);
     let file = to.parent().zip(to.file_name()).filter(|_| !to.is_dir());
     let (directory, root) = file.map_or((to, Path::new(".")), |(parent, name)| (parent, Path::new(name)));
-    let is_wanted = |path: &Path| changed.contains(path) && path.as_os_str().is_empty() == file.is_some();
+    let is_wanted = |path: &Path| written.contains(path) && path.as_os_str().is_empty() == file.is_some();
     let changes = with_root(archive, root, is_wanted)?;
 
-    // Directories come last, since they may be read-only.
-    for is_directory in [false, true] {
+    let unpack = |is_directory: bool, new: &mut Index, failure: &mut Option<io::Error>| {
         for_each(&changes, |path, entry| {
             let kind = entry.header().entry_type();
-            let unpacked = match () {
-                () if kind.is_dir() != is_directory => Ok(true),
-                () if kind.is_file() || file.is_none() && (kind.is_dir() || kind.is_symlink()) => {
-                    agent::archive::unpack_entry(entry, directory)
-                }
-                () => Err(io::Error::other(format!("{} is of a type that is not copied back", path.display()))),
+            if kind.is_dir() != is_directory {
+                return Ok(());
+            }
+
+            let unpacked = if kind.is_file() || file.is_none() && (kind.is_dir() || kind.is_symlink()) {
+                agent::archive::unpack_entry(entry, directory)
+            } else {
+                Err(io::Error::other(format!("{} is of a type that is not copied back", path.display())))
             };
-            if let Err(error) = unpacked {
+            // Another copy would not bring an attribute that is refused, so such an entry stays in the index.
+            if unpacked.is_err() {
                 new.remove(if file.is_some() { Path::new("") } else { &path });
+            }
+            if let Err(error) = unpacked.and_then(|_| copy_attributes(entry, &directory.join(&path))) {
                 failure.get_or_insert(error);
             }
             Ok(())
-        })?;
+        })
+    };
+
+    unpack(false, &mut new, &mut failure)?;
+    for (path, original) in links.iter().filter(|_| file.is_none()) {
+        // The failure of the original has been recorded.
+        if !new.contains_key(original) {
+            new.remove(path);
+        } else if let Err(error) = agent::archive::link_within(to, &to.join(original), &to.join(path)) {
+            new.remove(path);
+            failure.get_or_insert(io::Error::other(format!("cannot link {}: {error}", path.display())));
+        }
     }
+    // Directories come last, since they may be read-only.
+    unpack(true, &mut new, &mut failure)?;
     Ok(Unpacked { index: new, failure })
+}
+
+/// The changes that turn the files of one index into those of another.
+#[derive(Default)]
+struct Plan {
+    /// The entries to unpack.
+    written: BTreeSet<PathBuf>,
+    /// The hard links to make afterwards, each with another name of its file.
+    links: BTreeMap<PathBuf, PathBuf>,
+}
+
+/// Either index may have a file's content under any of its names. A file that only gains a name is not written again, since
+/// the host may have edited it.
+fn plan(old: &Index, new: &Index) -> Plan {
+    let mut names: BTreeMap<&PathBuf, Vec<&PathBuf>> = BTreeMap::new();
+    for (path, indexed) in new {
+        names.entry(indexed.original.as_ref().unwrap_or(path)).or_default().push(path);
+    }
+
+    // Identifies the file that the host has at a path, if that has the new content already.
+    let unchanged_file = |path: &PathBuf| {
+        let indexed = old.get(path).filter(|indexed| indexed.digest == new[path].digest)?;
+        Some(indexed.original.as_ref().unwrap_or(path).clone())
+    };
+
+    let mut plan = Plan::default();
+    for (original, paths) in names {
+        let kept = paths.iter().copied().find(|path| unchanged_file(path).is_some());
+        if kept.is_none() {
+            plan.written.insert(original.clone());
+        }
+
+        let source = kept.unwrap_or(original);
+        for path in paths.into_iter().filter(|path| *path != source) {
+            if kept.is_none() || unchanged_file(path) != unchanged_file(source) {
+                plan.links.insert(path.clone(), source.clone());
+            }
+        }
+    }
+    plan
+}
+
+/// Gives an unpacked file the attributes of its entry. Only those in `user.` are set, since the others grant rights. Fails for
+/// any that the file then lacks.
+fn copy_attributes(entry: &mut Entry<'_, '_>, path: &Path) -> io::Result<()> {
+    let wanted = attributes::of_entry(entry)?;
+    let present = attributes::read(path)?;
+    // A directory is not replaced, so it still has those that the container has removed.
+    for name in present.keys().filter(|name| name.starts_with(USER.as_bytes()) && !wanted.contains_key(*name)) {
+        rustix::fs::lremovexattr(path, &name[..])?;
+    }
+
+    // A new file inherits the default ACL of its directory, on the host as in the container.
+    let refused = attributes::restore(entry, path, USER)?;
+    match refused.iter().find(|name| name.starts_with(USER) || !present.contains_key(name.as_bytes())) {
+        Some(name) => Err(io::Error::other(format!("{}: its extended attribute {name} cannot be set here", path.display()))),
+        None => Ok(()),
+    }
 }
 
 #[cfg(test)]
@@ -261,6 +375,39 @@ pub(crate) mod tests {
         .unwrap()
     }
 
+    fn packed(directory: &Path) -> File {
+        pack(directory.to_owned(), "0".into(), true).unwrap().0
+    }
+
+    #[test]
+    fn hard_links_and_attributes_are_copied_back() {
+        let work = tempfile::tempdir().unwrap();
+        let [host, guest] = ["host", "guest"].map(|name| work.path().join(name));
+        for root in [&host, &guest] {
+            fs::create_dir(root).unwrap();
+            for name in ["changed", "same", "marked"] {
+                fs::write(root.join(name), "old").unwrap();
+                fs::hard_link(root.join(name), root.join(format!("{name}-link"))).unwrap();
+            }
+        }
+        let old = index(&packed(&host)).unwrap();
+
+        fs::write(host.join("same"), "edited").unwrap();
+        fs::write(guest.join("changed"), "new").unwrap();
+        fs::hard_link(guest.join("same"), guest.join("added")).unwrap();
+        if rustix::fs::setxattr(guest.join("marked"), "user.k", b"1\n", rustix::fs::XattrFlags::empty()).is_err() {
+            return println!("SKIPPED: the temporary directory has no extended attributes");
+        }
+
+        let failure = unpack_changes(&packed(&guest), &old, &host, false).unwrap().failure;
+        assert!(failure.is_none(), "{failure:?}");
+        for (name, content, links) in [("changed-link", "new", 2), ("added", "edited", 3), ("marked", "old", 2)] {
+            assert_eq!(fs::read_to_string(host.join(name)).unwrap(), content, "{name}");
+            assert_eq!(host.join(name).metadata().unwrap().nlink(), links, "{name}");
+        }
+        assert_eq!(attributes::read(&host.join("marked-link")).unwrap()[&b"user.k"[..]], b"1\n");
+    }
+
     #[test]
     fn only_changed_files_are_copied_back() {
         let host = tempfile::tempdir().unwrap();
@@ -281,8 +428,7 @@ pub(crate) mod tests {
             fs::create_dir_all(host.join(name).parent().unwrap()).unwrap();
             fs::write(host.join(name), "old").unwrap();
         }
-        let packed = write(|builder| Ok(agent::archive::pack(builder, host.clone(), "0".into(), false).map(drop)?));
-        let old = index(&packed.unwrap()).unwrap();
+        let old = index(&packed(&host)).unwrap();
 
         fs::write(host.join("edited"), "new").unwrap();
         fs::write(host.join("used/added"), "").unwrap();

@@ -116,9 +116,15 @@ pub(crate) async fn next_piece(guest: &mut Guest) -> Result<Option<Vec<u8>>> {
     in_time(guest.receiver.next_piece()).await
 }
 
+/// Returns the request for an archive. That of an older agent has no hard links, attributes, pipes or devices.
+pub(crate) async fn archive_request(guest: &mut Guest, path: String) -> Result<ToAgent> {
+    Ok(if in_time(guest.capabilities()).await?.complete_copies { ToAgent::GetLinked { path } } else { ToAgent::Get { path } })
+}
+
 /// Saves the tar archive of a path to a temporary file.
 pub(crate) async fn download(guest: &mut Guest, path: String) -> Result<File> {
-    save_response(guest, &ToAgent::Get { path }, archives::BYTES_MAX).await
+    let request = archive_request(guest, path).await?;
+    save_response(guest, &request, archives::BYTES_MAX).await
 }
 
 /// Saves the response to a request in a temporary file.

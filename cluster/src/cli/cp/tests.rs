@@ -56,10 +56,10 @@ fn pack_skips_sockets_and_keeps_links_and_holes() {
     std::os::unix::fs::symlink("sub/file", tree.join("link")).unwrap();
     std::fs::File::create(tree.join("sparse")).unwrap().set_len(64 << 20).unwrap();
     let socket = std::os::unix::net::UnixListener::bind(tree.join("sub/socket")).unwrap();
-    let mut builder = tar::Builder::new(Vec::new());
-    assert_eq!(agent::archive::pack(&mut builder, tree.clone(), "t".into(), true).unwrap(), [tree.join("sub/socket")]);
+    let mut bytes = Vec::new();
+    let omissions = write_copy(&mut bytes, tree.clone(), "t".into(), Accepts { holes: true, ..Accepts::default() }).unwrap();
+    assert_eq!(omissions, [Omission { path: tree.join("sub/socket"), missing: Missing::File }]);
     drop(socket);
-    let bytes = builder.into_inner().unwrap();
     assert!(bytes.len() < 1 << 20, "holes are not sent");
     let mut archive = tar::Archive::new(&bytes[..]);
     let entries = archive.entries().unwrap().map(|entry| {

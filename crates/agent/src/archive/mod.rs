@@ -13,7 +13,7 @@ use std::path::{Component, Path, PathBuf};
 use tar::{Entry, Unpacked};
 
 pub use metered::Metered;
-pub use pack::{Accepts, Found, Missing, Omission, Opened, Preserve, Walk, pack, write_copy};
+pub use pack::{Accepts, Found, Missing, Omission, Opened, Preserve, Walk, write_copy};
 #[cfg(feature = "guest")]
 pub(crate) use steady::{Steady, read_small};
 
@@ -43,9 +43,7 @@ pub fn unpack_stripped<R: Read>(entry: &mut Entry<'_, R>, directory: &Path, dept
         if is_file(entry) {
             unpack_file(entry, &path)
         } else if entry.header().entry_type().is_hard_link() {
-            let original = link_original(entry, directory, depth)?;
-            check_within(directory, original.parent().unwrap_or(directory))?;
-            link(&original, &path)
+            link_within(directory, &link_original(entry, directory, depth)?, &path)
         } else {
             entry.unpack(&path).map(drop)
         }
@@ -54,6 +52,16 @@ pub fn unpack_stripped<R: Read>(entry: &mut Entry<'_, R>, directory: &Path, dept
         Ok(()) => Ok(Some(path)),
         Err(error) => Err(write_error(path, &error)),
     }
+}
+
+/// Makes `path` a hard link to `original`, and replaces any file that is there. Both are below `directory`.
+///
+/// # Errors
+/// If the link cannot be made, or a symbolic link leads out of the directory.
+pub fn link_within(directory: &Path, original: &Path, path: &Path) -> io::Result<()> {
+    create_parent_within(directory, path)?;
+    check_within(directory, original.parent().unwrap_or(directory))?;
+    link(original, path)
 }
 
 /// Returns the path of a name in a directory, without its first `depth` components. `None` if it has a `..` component.

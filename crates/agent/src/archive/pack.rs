@@ -95,21 +95,11 @@ enum Content {
 /// A writer that can be cut off.
 struct Closable<W>(Option<W>);
 
-/// Packs a file, or a directory with its contents. Skips sockets, pipes and devices, and returns their paths. Holes in sparse
-/// files are preserved if `keeps_holes`, and written as zeros otherwise.
-///
-/// # Errors
-/// If a file cannot be read or changes meanwhile, or the archive cannot be written.
-pub fn pack<W: Write>(builder: &mut Builder<W>, source: PathBuf, name: PathBuf, keeps_holes: bool) -> io::Result<Vec<PathBuf>> {
-    let omissions = append_tree(builder, source, name, Accepts { holes: keeps_holes, ..Accepts::default() })?;
-    Ok(omissions.into_iter().filter(|omission| omission.missing == Missing::File).map(|omission| omission.path).collect())
-}
-
 /// Writes a whole archive of a file, or of a directory with its contents, and returns what it lacks. After an error the
 /// archive is cut off, so that its reader cannot take an incomplete file for a complete one.
 ///
 /// # Errors
-/// As for [`pack`].
+/// If a file cannot be read or changes meanwhile, or the archive cannot be written.
 pub fn write_copy(to: impl Write, source: PathBuf, name: PathBuf, accepts: Accepts) -> io::Result<Vec<Omission>> {
     let mut builder = Builder::new(Closable(Some(to)));
     let appended = append_tree(&mut builder, source, name, accepts);
@@ -440,10 +430,10 @@ mod tests {
     fn virtual_files_are_packed_completely() {
         for path in ["/proc/version", "/sys/kernel/mm/transparent_hugepage/enabled", "/proc/sys/kernel/ostype"] {
             let Ok(expected) = fs::read(path) else { continue };
-            for keeps_holes in [false, true] {
-                let mut builder = Builder::new(Vec::new());
-                pack(&mut builder, path.into(), "a".into(), keeps_holes).unwrap();
-                assert_eq!(files(&builder.into_inner().unwrap()), [("a".to_owned(), expected.clone())], "{path}");
+            for holes in [false, true] {
+                let mut archive = Vec::new();
+                write_copy(&mut archive, path.into(), "a".into(), Accepts { holes, ..Accepts::default() }).unwrap();
+                assert_eq!(files(&archive), [("a".to_owned(), expected.clone())], "{path}");
             }
         }
     }

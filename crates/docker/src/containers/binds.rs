@@ -16,6 +16,9 @@ use crate::engine::{Bind, Copied, Engine, Local};
 use crate::error::{Error, Result, blocking};
 use crate::guest::{self, Guest};
 
+/// Maximum number of skipped files that are named for one mount.
+const OMISSIONS_MAX: usize = 20;
+
 /// Checks the bind mounts of a new container, and creates missing sources as Docker does.
 pub(super) fn check(engine: &Engine, container: &Container) -> Result<BTreeMap<String, Bind>> {
     let mut binds = BTreeMap::new();
@@ -45,15 +48,32 @@ pub(super) fn check(engine: &Engine, container: &Container) -> Result<BTreeMap<S
     Ok(binds)
 }
 
-/// Copies the host's files of the container's mount with this index into the guest, and returns their path there.
-pub(super) async fn copy_in(guest: &mut Guest, index: usize, bind: &Bind, is_writable: bool) -> Result<String> {
+/// Copies the host's files of the container's mount with this index into the guest, and returns their path there. Warns of
+/// what the copy lacks.
+pub(super) async fn copy_in(
+    engine: &Engine,
+    guest: &mut Guest,
+    container: &Container,
+    index: usize,
+    bind: &Bind,
+) -> Result<String> {
+    let is_writable = !container.mounts[index].is_read_only;
+    // An older agent would send the files back without links and attributes, which would look like changes.
+    let links_and_attributes = !is_writable || guest::in_time(guest.capabilities()).await?.complete_copies;
+
     let source = bind.source.clone();
     let packing = blocking(move || {
-        let name = PathBuf::from(index.to_string());
-        let archive = archives::write(|builder| Ok(agent::archive::pack(builder, source, name, false).map(drop)?))?;
-        Ok((is_writable.then(|| archives::index(&archive)).transpose()?, archive))
+        let (archive, omissions) = archives::pack(source, PathBuf::from(index.to_string()), links_and_attributes)?;
+        Ok((is_writable.then(|| archives::index(&archive)).transpose()?, archive, omissions))
     });
-    let (digests, archive) = packing.await.map_err(|error| failure("read", &bind.source, &error))?;
+    let (digests, archive, omissions) = packing.await.map_err(|error| failure("read", &bind.source, &error))?;
+
+    for omission in omissions.iter().take(OMISSIONS_MAX) {
+        engine.warn(&container.name, format!("skipped {omission}"));
+    }
+    if omissions.len() > OMISSIONS_MAX {
+        engine.warn(&container.name, format!("skipped {} more", omissions.len() - OMISSIONS_MAX));
+    }
 
     guest::unpack(guest, DISK_STAGING, None, archive).await?;
     *bind.copied.lock() = digests.map(|index| Copied { index, fingerprint: None });

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
-use agent::protocol::{FromAgent, ToAgent};
+use agent::protocol::FromAgent;
 use agent::sandbox::{Entry, FileOperation};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -50,7 +50,7 @@ pub(crate) async fn get(engine: &Arc<Engine>, name: &str, call: &Call, has_body:
         if is_streamed || !has_body {
             return Ok((entry, Download::Pending(guest)));
         }
-        let request = archive_request(&mut guest, path.clone()).await?;
+        let request = guest::archive_request(&mut guest, path.clone()).await?;
         Ok((entry, Download::Saved(guest::save_response(&mut guest, &request, archives::BYTES_MAX).await?)))
     };
     let (entry, download) = with_files(engine, &container.id, &path, false, reading).await?;
@@ -184,19 +184,10 @@ fn stat_header(path: &str, entry: Entry) -> HeaderValue {
     HeaderValue::try_from(STANDARD.encode(stat.to_string())).expect("base64 is ASCII")
 }
 
-/// Returns the request for an archive. That of an older agent has no hard links, attributes, pipes or devices.
-async fn archive_request(guest: &mut Guest, path: String) -> Result<ToAgent> {
-    Ok(if guest::in_time(guest.capabilities()).await?.complete_copies {
-        ToAgent::GetLinked { path }
-    } else {
-        ToAgent::Get { path }
-    })
-}
-
 async fn send_archive(download: Download, path: String, sink: &Sink) -> Result<()> {
     match download {
         Download::Pending(mut guest) => {
-            let request = archive_request(&mut guest, path).await?;
+            let request = guest::archive_request(&mut guest, path).await?;
             guest.sender.send(&request).await?;
             while let Some(piece) = guest::next_piece(&mut guest).await? {
                 sink.send(piece).await?;

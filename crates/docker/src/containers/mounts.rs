@@ -106,7 +106,7 @@ async fn mount_all(
         // Parents are mounted first.
         attach(engine, container, &std::mem::take(&mut volumes), may_only_read).await?;
         let source = match local.binds.get().and_then(|binds| binds.get(&mount.target)) {
-            Some(bind) => Some(binds::copy_in(guest, index, bind, !mount.is_read_only).await?),
+            Some(bind) => Some(binds::copy_in(engine, guest, container, index, bind).await?),
             None => None,
         };
         let request = if mount.kind == MountKind::Tmpfs && guest::can_confine(guest).await? {
