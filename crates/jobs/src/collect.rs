@@ -20,6 +20,8 @@ const OOM_KILLS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of symbolic links to follow, as in Linux, and the maximum length of a path through them.
 const LINKS_MAX: usize = 40;
 const PATH_BYTES_MAX: usize = 4096;
+/// Size of an entry's header in a tar archive.
+const HEADER_BYTES: u64 = 512;
 /// A tar archive ends with two empty blocks.
 const ARCHIVE_END: [u8; 1024] = [0; 1024];
 
@@ -48,10 +50,10 @@ impl Collection {
             Err(error) => tracing::warn!(%error, "cannot get the list of OOM kills from a task's guest"),
         }
         let limit = payload.output_limit;
-        let is_linked = has_files && guest.capabilities().await?.complete_copies;
+        let is_complete = has_files && guest.capabilities().await?.complete_copies;
         while let Some(path) = payload.outputs.get(self.paths_done) {
-            match get_target(guest, path, limit, is_linked).await? {
-                Packed::Whole(archive) => keep(log, path, &archive, limit),
+            match get_target(guest, path, limit, is_complete).await? {
+                Packed::Whole { archive, skipped } => keep(log, path, &archive, &skipped, limit),
                 Packed::Failed(message) => log.note(format!("{path} is not kept: {message}")),
                 Packed::TooLarge(bytes) => too_large(log, path, bytes),
                 Packed::Flood(bytes) => {
@@ -85,7 +87,10 @@ pub(crate) fn lacks_files(detail: &str) -> bool {
 
 /// Result of asking the guest's agent for a tar archive of one path.
 enum Packed {
-    Whole(Vec<u8>),
+    Whole {
+        archive: Vec<u8>,
+        skipped: Skipped,
+    },
     /// The agent's error message.
     Failed(String),
     /// The archive had this many bytes, which exceeds the limit.
@@ -94,12 +99,20 @@ enum Packed {
     Flood(u64),
 }
 
+/// The sockets, pipes and devices that the agent has left out of an archive.
+#[derive(Default)]
+struct Skipped {
+    /// The agent's warning about the first, which has its path.
+    first: Option<String>,
+    count: usize,
+}
+
 /// Like [`get`], but follows a path that is a symbolic link, which the agent packs as a link.
-async fn get_target(guest: &mut Guest, path: &str, limit: u64, is_linked: bool) -> Result<Packed, GuestError> {
+async fn get_target(guest: &mut Guest, path: &str, limit: u64, is_complete: bool) -> Result<Packed, GuestError> {
     let mut path = PathBuf::from(path);
     for _ in 0..=LINKS_MAX {
-        let packed = get(guest, &path.to_string_lossy(), limit, is_linked).await?;
-        let Packed::Whole(archive) = &packed else { return Ok(packed) };
+        let packed = get(guest, &path.to_string_lossy(), limit, is_complete).await?;
+        let Packed::Whole { archive, .. } = &packed else { return Ok(packed) };
         let Some(target) = link_target(archive) else { return Ok(packed) };
 
         path.pop();
@@ -119,12 +132,14 @@ fn link_target(archive: &[u8]) -> Option<PathBuf> {
     first.header().entry_type().is_symlink().then_some(target)
 }
 
-/// Fetches one path, with its hard links, attributes and special files if `is_linked`.
-async fn get(guest: &mut Guest, path: &str, limit: u64, is_linked: bool) -> Result<Packed, GuestError> {
+/// Fetches one path. An agent that `is_complete` sends hard links and attributes, and names what it skips.
+async fn get(guest: &mut Guest, path: &str, limit: u64, is_complete: bool) -> Result<Packed, GuestError> {
     let path = path.to_owned();
-    guest.sender.send(&if is_linked { ToAgent::GetLinked { path } } else { ToAgent::Get { path } }).await?;
+    guest.sender.send(&if is_complete { ToAgent::GetSparse { path } } else { ToAgent::Get { path } }).await?;
 
-    let (mut archive, mut bytes) = (Vec::new(), 0);
+    let mut archive = Vec::new();
+    let mut skipped = Skipped::default();
+    let mut bytes = 0;
     loop {
         match guest.receiver.receive().await {
             Ok(FromAgent::Data(piece)) => {
@@ -135,8 +150,18 @@ async fn get(guest: &mut Guest, path: &str, limit: u64, is_linked: bool) -> Resu
                     return Ok(Packed::Flood(bytes));
                 }
             }
+            Ok(FromAgent::Warning(message)) => {
+                skipped.count += 1;
+                skipped.first.get_or_insert_with(|| message.chars().take(PATH_BYTES_MAX).collect());
+
+                // Each counts as an entry, so that the limit ends a flood of warnings too.
+                bytes += HEADER_BYTES;
+                if bytes > limit.saturating_mul(FLOOD_FACTOR) {
+                    return Ok(Packed::Flood(bytes));
+                }
+            }
             Ok(FromAgent::Done) if bytes > limit => return Ok(Packed::TooLarge(bytes)),
-            Ok(FromAgent::Done) => return Ok(Packed::Whole(archive)),
+            Ok(FromAgent::Done) => return Ok(Packed::Whole { archive, skipped }),
             Ok(_) => return Err(GuestError::Unexpected),
             Err(GuestError::Failed(failed)) => return Ok(Packed::Failed(failed.message.chars().take(256).collect())),
             Err(error) => return Err(error),
@@ -146,7 +171,7 @@ async fn get(guest: &mut Guest, path: &str, limit: u64, is_linked: bool) -> Resu
 
 /// Appends the archive of one path to the task's collected files, either entirely or not at all. The collected files always
 /// form a valid tar archive.
-fn keep(log: &Log, path: &str, archive: &[u8], limit: u64) {
+fn keep(log: &Log, path: &str, archive: &[u8], skipped: &Skipped, limit: u64) {
     let so_far = log.lock().files.len().saturating_sub(ARCHIVE_END.len());
     let room = limit.saturating_sub(so_far as u64);
     if archive.len() as u64 > room {
@@ -155,9 +180,13 @@ fn keep(log: &Log, path: &str, archive: &[u8], limit: u64) {
     let mut entries = tar::Builder::new(Vec::new());
     match add_all(&mut entries, archive, path, room) {
         Ok(omitted) => {
+            let more = |count: usize| if count > 1 { format!(", like {} more", count - 1) } else { String::new() };
+            if let Some(warning) = &skipped.first {
+                let (first, why) = warning.rsplit_once(": ").unwrap_or((path, warning.as_str()));
+                log.note(format!("{first} is not kept: {why}{}", more(skipped.count)));
+            }
             if let Some(first) = omitted.first() {
-                let more = if omitted.len() > 1 { format!(", like {} more", omitted.len() - 1) } else { String::new() };
-                log.note(format!("{first} is not kept: farfork does not copy it to a host{more}"));
+                log.note(format!("{first} is not kept: farfork does not copy it to a host{}", more(omitted.len())));
             }
 
             let mut produced = log.lock();
@@ -189,11 +218,11 @@ pub(crate) fn add_all(kept: &mut tar::Builder<Vec<u8>>, archive: &[u8], path: &s
         let mut header = entry.header().clone();
         let at = below_root(&entry.path()?);
         let kind = header.entry_type();
-        if kind.is_fifo() || kind.is_character_special() || kind.is_block_special() {
-            omitted.push(format!("the pipe or device /{}", at.display()));
-            continue;
+        // Holes are kept as zeros, which count towards the limit.
+        if kind.is_gnu_sparse() {
+            header.set_entry_type(tar::EntryType::Regular);
         }
-        if !(kind.is_file() || kind.is_dir() || kind.is_symlink() || kind.is_hard_link()) {
+        if !(kind.is_file() || kind.is_gnu_sparse() || kind.is_dir() || kind.is_symlink() || kind.is_hard_link()) {
             return Err(io::Error::other(format!("{} is not a regular file, directory or link", at.display())));
         }
 

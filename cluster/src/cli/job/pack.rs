@@ -63,9 +63,9 @@ fn append<'a>(
         }
     }
 
-    let mut attributes = attributes::to_copy(&found.path)?;
-    attributes.retain(|name, _| name.starts_with(attributes::USER.as_bytes()));
-    attributes::append(builder, &attributes)?;
+    // A symbolic link that the user has named stands for its target.
+    let file = if found.metadata.is_symlink() { found.path.clone() } else { found.path.canonicalize()? };
+    attributes::append(builder, &attributes::to_copy(&file)?)?;
     found.open()?.append(builder, Preserve::Content)
 }
 
@@ -184,6 +184,23 @@ mod tests {
         assert_eq!(names(&[sent(&at.path().join("tree/sub"), "/")]), ["sub", "sub/link", "sub/run"]);
         let long = format!("/{}/x", "d".repeat(200));
         assert_eq!(names(&[sent(&file, &long)]), [long[1..].to_owned()]);
+    }
+
+    #[test]
+    fn attributes_of_every_namespace_are_sent_also_through_a_link() {
+        let at = tempfile::tempdir().unwrap();
+        tree(at.path());
+        let file = at.path().join("tree/b");
+        if rustix::fs::setxattr(&file, "user.k", b"v", rustix::fs::XattrFlags::empty()).is_err() {
+            return println!("SKIPPED: the temporary directory has no extended attributes");
+        }
+        // Only root may set this one.
+        let _ = rustix::fs::setxattr(&file, "security.k", b"v", rustix::fs::XattrFlags::empty());
+
+        let packed = archive(&[sent(&at.path().join("tree/sub/link"), "/x")]).unwrap();
+        let mut packed = tar::Archive::new(&packed[..]);
+        let mut entry = packed.entries().unwrap().next().unwrap().unwrap();
+        assert_eq!(attributes::of_entry(&mut entry).unwrap(), attributes::to_copy(&file).unwrap());
     }
 
     #[test]

@@ -135,7 +135,7 @@ async fn collected_files_keep_their_paths_and_cannot_escape() {
 }
 
 #[test]
-fn sparse_and_special_files_are_refused() {
+fn special_files_and_holes_beyond_the_limit_are_refused() {
     let archived = |kind: tar::EntryType, size: u64| {
         let mut header = tar::Header::new_gnu();
         header.set_path("x").unwrap();
@@ -154,7 +154,7 @@ fn sparse_and_special_files_are_refused() {
     add_all(&mut tar::Builder::new(Vec::new()), &archived(tar::EntryType::GNUSparse, 1 << 40), "/x", 1 << 20).unwrap_err();
     for kind in [tar::EntryType::Char, tar::EntryType::Block, tar::EntryType::Fifo] {
         let mut kept = tar::Builder::new(Vec::new());
-        assert_eq!(add_all(&mut kept, &archived(kind, 0), "/x", 1 << 20).unwrap(), ["the pipe or device /x"]);
+        add_all(&mut kept, &archived(kind, 0), "/x", 1 << 20).unwrap_err();
         assert!(kept.get_ref().is_empty(), "{kind:?}");
     }
     let mut kept = tar::Builder::new(Vec::new());
@@ -226,6 +226,33 @@ async fn files_collected_before_a_disconnect_are_kept() {
     let (_, produced) = run_with_agent(&payload, guest).await;
     assert_eq!(tar::Archive::new(&produced.files[..]).entries().unwrap().flatten().count(), 2);
     assert_eq!(produced.notes, ["/c is not kept: disconnected"]);
+}
+
+#[tokio::test]
+async fn socket_in_a_kept_directory_is_named() {
+    let payload = Payload { outputs: vec!["/a".to_owned()], ..exec(&["cmd"]) };
+    let guest = |mut theirs: UnixStream| {
+        request(&mut theirs);
+        send(&mut theirs, &FromAgent::Exited(Exit::Status(0))).unwrap();
+        let get = loop {
+            let response = match receive::<ToAgent>(&mut theirs).unwrap() {
+                ToAgent::Hello { .. } => FromAgent::Hello { version: agent::protocol::REVISION, phase: Phase::Running },
+                ToAgent::OomKills => FromAgent::OomKills(Vec::new()),
+                other => break other,
+            };
+            send(&mut theirs, &response).unwrap();
+        };
+        assert_eq!(get, ToAgent::GetSparse { path: "/a".to_owned() });
+
+        let warning = FromAgent::Warning("/a/s: it is a socket".to_owned());
+        for message in [FromAgent::Data(input_archive("x")), warning, FromAgent::Done] {
+            send(&mut theirs, &message).unwrap();
+        }
+    };
+
+    let (_, produced) = run_with_agent(&payload, guest).await;
+    assert_eq!(produced.notes, ["/a/s is not kept: it is a socket"]);
+    assert!(lacks_files(&produced.notes[0]) && !produced.files.is_empty());
 }
 
 #[tokio::test]
