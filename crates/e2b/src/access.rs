@@ -1,55 +1,27 @@
 //! Authorization of requests to the control API, and the tokens of sandboxes and volumes.
 
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::sync::Arc;
 
 use api::Caller;
-use axum::body::{Body, HttpBody};
 use axum::extract::Request;
 use axum::http::StatusCode;
-use axum::response::Response;
-use futures_util::future::{Either, select};
-use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
 use tenants::users::Level;
 use types::{Digest, Secret};
 
-use crate::{Gateway, Refusal};
+use crate::Refusal;
 
-/// Interval at which a streamed response checks that its user still exists.
-const USER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Extension of a client's request: the credential of the user whose key, token or signature it has, once that has been checked.
+/// The listener closes the connection when that user is removed.
+#[derive(Clone)]
+pub(crate) struct Requester(pub(crate) Arc<Mutex<Option<Digest>>>);
 
-/// Extension of a request to a sandbox: the credential of the user whose token it has, once that has been checked.
-#[derive(Clone, Default)]
-pub(crate) struct TokenHolder(Arc<OnceLock<Digest>>);
-
-impl TokenHolder {
-    /// Records the user of a request.
+impl Requester {
+    /// Records the user of a request. A forwarded request has no such extension: it ends with the connection to the first node.
     pub(crate) fn set(request: &Request, credential: Digest) {
-        if let Some(holder) = request.extensions().get::<Self>() {
-            holder.0.get_or_init(|| credential);
+        if let Some(requester) = request.extensions().get::<Self>() {
+            *requester.0.lock() = Some(credential);
         }
-    }
-
-    /// Makes a streamed response, such as the output of a command, fail once its user is removed.
-    pub(crate) fn guard(&self, gateway: Arc<Gateway>, response: Response) -> Response {
-        let is_streamed = HttpBody::size_hint(response.body()).exact().is_none();
-        let Some(credential) = self.0.get().copied().filter(|_| is_streamed) else { return response };
-
-        let removal = Box::pin(async move {
-            while gateway.services.users.user_with(credential).is_some() {
-                tokio::time::sleep(USER_CHECK_INTERVAL).await;
-            }
-        });
-        let (head, body) = response.into_parts();
-        let chunks = stream::unfold(Some((body.into_data_stream(), removal)), |state| async move {
-            let (mut data, removal) = state?;
-            let (chunk, removal) = match select(removal, data.next()).await {
-                Either::Left(_) => return Some((Err(axum::Error::new("the user has been removed")), None)),
-                Either::Right(next) => next,
-            };
-            Some((chunk?, Some((data, removal))))
-        });
-        Response::from_parts(head, Body::from_stream(chunks))
     }
 }
 

@@ -12,7 +12,7 @@ use axum::{Extension, Router};
 use tenants::users::{Level, digest_of_key};
 use tower_http::catch_panic::CatchPanicLayer;
 
-use crate::access::check_level;
+use crate::access::{Requester, check_level};
 use crate::sandbox::{Sandbox, id_of};
 use crate::{
     Gateway, Origin, Refusal, builds, catalog, create, forward, header_text, sandboxes, secrets, segment_after, templates,
@@ -95,6 +95,9 @@ async fn identify(State(gateway): State<Arc<Gateway>>, mut request: Request, nex
         gateway.services.quotas.admit_request(&caller)?;
     }
 
+    if let Some(credential) = credential.filter(|_| caller.rights.is_some()) {
+        Requester::set(&request, credential);
+    }
     if let Some(origin) = request.extensions_mut().get_mut::<Origin>() {
         origin.credential = credential;
     }

@@ -56,10 +56,10 @@ impl FileQuery {
         }
     }
 
-    /// Returns whether a present user of the sandbox has signed the URL.
-    pub(crate) fn is_signed_by(&self, gateway: &Gateway, sandbox: &Sandbox, method: &Method) -> bool {
+    /// Returns the credential of the present user of the sandbox who has signed the URL, if any.
+    pub(crate) fn signer(&self, gateway: &Gateway, sandbox: &Sandbox, method: &Method) -> Option<types::Digest> {
         let users = gateway.services.users.submitters_of(&sandbox.record.tenant);
-        users.into_iter().any(|user| self.is_signed_with(&sandbox.access_token(user), method))
+        users.into_iter().find(|user| self.is_signed_with(&sandbox.access_token(*user), method))
     }
 
     fn is_signed_with(&self, token: &str, method: &Method) -> bool {

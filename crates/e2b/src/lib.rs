@@ -53,9 +53,10 @@ use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use node::audit::AuditError;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tower::ServiceExt;
-use types::NodeId;
+use types::{Digest, NodeId};
 
 pub use domain::Domain;
 use error::Refusal;
@@ -109,8 +110,18 @@ impl Gateway {
         })
     }
 
-    /// Handles a request from a client. `is_tls` says whether its connection is encrypted.
-    pub fn handle(self: Arc<Self>, request: Request, is_tls: bool, domain: &Domain) -> BoxFuture<'static, Response> {
+    /// Handles a request from a client. `is_tls` says whether its connection is encrypted. `credential` is set to that of the
+    /// request's user, if it has one. The caller must close the connection once that user is removed.
+    pub fn handle(
+        self: Arc<Self>,
+        mut request: Request,
+        is_tls: bool,
+        domain: &Domain,
+        credential: Arc<Mutex<Option<Digest>>>,
+    ) -> BoxFuture<'static, Response> {
+        *credential.lock() = None;
+        request.extensions_mut().insert(access::Requester(credential));
+
         let host = header_text(request.headers(), header::HOST);
         let origin = Origin {
             is_tls: is_tls || header_text(request.headers(), "x-forwarded-proto") == "https",
@@ -132,6 +143,12 @@ impl Gateway {
                 Err(refusal) => refusal.into_response(),
             }
         })
+    }
+
+    /// Returns the services whose users the gateway admits.
+    #[must_use]
+    pub fn services(&self) -> &Arc<Services> {
+        &self.services
     }
 
     fn is_own(&self, node: NodeId) -> bool {
@@ -158,7 +175,7 @@ struct Origin {
     domain: String,
     /// The credential of the API key, once a request to the control API has been authenticated on this node.
     #[serde(skip)]
-    credential: Option<types::Digest>,
+    credential: Option<Digest>,
 }
 
 /// Restores a forwarded request to the form in which its client sent it.
@@ -189,12 +206,7 @@ async fn dispatch(gateway: Arc<Gateway>, mut origin: Origin, mut request: Reques
     let target = origin.target;
     request.extensions_mut().insert(origin);
     match target {
-        Some(target) => {
-            let holder = access::TokenHolder::default();
-            request.extensions_mut().insert(holder.clone());
-            let response = traffic::handle(&gateway, target, request).await;
-            holder.guard(gateway, response)
-        }
+        Some(target) => traffic::handle(&gateway, target, request).await,
         None => gateway.control.get_or_init(|| control::router(&gateway)).clone().oneshot(request).await.into_response(),
     }
 }

@@ -12,6 +12,7 @@ use machines::locator::Found;
 use serde::{Deserialize, Serialize};
 use types::MachineId;
 
+use crate::access::Requester;
 use crate::error::query;
 use crate::files::{self, FileQuery};
 use crate::local::{LocalSandbox, variables};
@@ -73,7 +74,7 @@ pub(crate) async fn target(
     let asked: FileQuery = query(uri)?;
     asked.check_time()?;
     let among =
-        |all: Vec<Found>| all.into_iter().map(Sandbox::from).find(|sandbox| asked.is_signed_by(gateway, sandbox, method));
+        |all: Vec<Found>| all.into_iter().map(Sandbox::from).find(|sandbox| asked.signer(gateway, sandbox, method).is_some());
     let _turn = gateway.searches.0.acquire().await;
     let signer = match among(gateway.services.locator.find_here(None)?) {
         Some(signer) => signer,
@@ -143,7 +144,7 @@ fn check_token(gateway: &Gateway, sandbox: &Sandbox, port: u16, request: &Reques
         let given = header_text(request.headers(), name);
         let users = gateway.services.users.submitters_of(&sandbox.record.tenant);
         let Some(user) = users.into_iter().find(|user| secrets_equal(given, &token(sandbox, *user))) else { return false };
-        crate::access::TokenHolder::set(request, user);
+        Requester::set(request, user);
         true
     };
     match port {
@@ -153,7 +154,9 @@ fn check_token(gateway: &Gateway, sandbox: &Sandbox, port: u16, request: &Reques
         ENVD if request.uri().path() == "/files" => {
             let asked: FileQuery = query(request.uri())?;
             asked.check_time()?;
-            if asked.is_signed_by(gateway, sandbox, request.method()) { Ok(()) } else { Err(files::bad_signature()) }
+            let signer = asked.signer(gateway, sandbox, request.method()).ok_or_else(files::bad_signature)?;
+            Requester::set(request, signer);
+            Ok(())
         }
         ENVD | INTERPRETER => {
             Err(Refusal::new(StatusCode::UNAUTHORIZED, "X-Access-Token is missing, or invalid for this sandbox"))

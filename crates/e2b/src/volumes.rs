@@ -15,7 +15,7 @@ use tenants::users::{Level, Rights};
 use types::{FullName, Name, Secret};
 use uuid::Uuid;
 
-use crate::access::{check_level, token};
+use crate::access::{Requester, check_level, token};
 use crate::error::JsonBody;
 use crate::sandbox::secrets_equal;
 use crate::{Gateway, Origin, Refusal, header_text, segment_after};
@@ -92,9 +92,11 @@ pub(crate) async fn authenticate(
     let (volume, secret) = find(&gateway, segment_after(request.uri(), "volumecontent"), |_| true).await?;
     let given = header_text(request.headers(), header::AUTHORIZATION).strip_prefix("Bearer ").unwrap_or_default();
     let users = gateway.services.users.submitters_of(&volume.name.tenant);
-    if !users.into_iter().any(|user| secrets_equal(given, &token(TOKEN_PURPOSE, &secret, user))) {
+    let Some(user) = users.into_iter().find(|user| secrets_equal(given, &token(TOKEN_PURPOSE, &secret, *user))) else {
         return Err(Refusal::new(StatusCode::UNAUTHORIZED, "invalid volume token"));
-    }
+    };
+    Requester::set(&request, user);
+
     if request.method() != Method::GET {
         gateway.audit.check()?;
     }

@@ -16,6 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tokio_util::io::InspectReader;
 
+use super::revocable::{CredentialInUse, Revocable};
 use super::server::Tls;
 use super::upgrade::Stream;
 
@@ -89,9 +90,13 @@ impl Listener {
         let stream = InspectReader::new(stream, move |_| {
             let _held = &slot;
         });
+        let in_use = CredentialInUse::default();
+        let stream = Revocable::new(stream, Arc::clone(gateway.services()), Arc::clone(&in_use));
+
         let domain = self.domain.clone();
         let handler = service_fn(move |request: hyper::Request<Incoming>| {
-            let handling = is_allowed.then(|| Arc::clone(&gateway).handle(request.map(Body::new), is_tls, &domain));
+            let handling =
+                is_allowed.then(|| Arc::clone(&gateway).handle(request.map(Body::new), is_tls, &domain, Arc::clone(&in_use)));
             async move {
                 Ok::<_, !>(match handling {
                     Some(handling) => handling.await,

@@ -1,5 +1,5 @@
-//! Ends the connections of a user who is removed or expires. Each request is authenticated, but a terminal, a program or a
-//! stream of events is a single request that may last for days.
+//! Ends the connections of a user who is removed or expires. Each request is authenticated, but a terminal, a WebSocket, a download
+//! or a stream of events is a single request that may last for days.
 
 use std::io;
 use std::pin::Pin;
@@ -56,6 +56,18 @@ impl<S: AsyncRead + Unpin> AsyncRead for Revocable<S> {
 impl<S: AsyncWrite + Unpin> AsyncWrite for Revocable<S> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.checked(context)?.poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.checked(context)?.poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -130,18 +130,7 @@ fn real_member_neither_gains_a_way_out_nor_ends_for_lack_of_one() {
     let forked = E2bClient::new(&world).request("POST", &path, &json!({}));
     assert!(!has_way_out(forked[0]["sandbox"]["sandboxID"].as_str().unwrap(), 1), "an E2B fork");
 
-    // The token of a sandbox ends with its user.
-    let read_variables = || {
-        let id = forked[0]["sandbox"]["sandboxID"].as_str().unwrap();
-        let token = forked[0]["sandbox"]["envdAccessToken"].as_str().unwrap();
-        let headers = format!("Host: {E2B}\r\nE2b-Sandbox-Id: {id}\r\nX-Access-Token: {token}\r\nConnection: close");
-        let mut stream = world.cluster.run_on(0, || TcpStream::connect(E2B).unwrap());
-        write!(stream, "GET /envs HTTP/1.1\r\n{headers}\r\n\r\n").unwrap();
-        std::io::read_to_string(stream).unwrap()
-    };
-    assert!(read_variables().starts_with("HTTP/1.1 200"));
-    node.json(&["user", "rm", "sdk"]);
-    assert!(read_variables().starts_with("HTTP/1.1 401"));
+    assert_access_ends_with_the_user(&world, &forked[0]["sandbox"]);
 
     // No client can change a network by writing its record.
     node.json(&["pause", &internal]);
@@ -159,6 +148,50 @@ fn real_member_neither_gains_a_way_out_nor_ends_for_lack_of_one() {
     node.json(&["checkpoint", &connected]);
     assert_eq!(refusal(node, &format!("rollback {connected}")), "EXHAUSTED");
     assert!(has_way_out(&connected, 60), "a failed rollback");
+}
+
+/// Checks that the token of a sandbox, and the connections that were opened with it, end with the user `sdk`.
+fn assert_access_ends_with_the_user(world: &World, sandbox: &Value) {
+    const SERVER: &str = r"read line; printf 'HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n'; cat >/dev/null";
+
+    let node = world.node();
+    let id = sandbox["sandboxID"].as_str().unwrap();
+    let token = sandbox["envdAccessToken"].as_str().unwrap();
+    let open = |request: &str, more: &str| {
+        let mut stream = world.cluster.run_on(0, || TcpStream::connect(E2B).unwrap());
+        stream.set_read_timeout(Some(GUEST_TIMEOUT)).unwrap();
+        let headers = format!("Host: {E2B}\r\nE2b-Sandbox-Id: {id}\r\nX-Access-Token: {token}\r\n{more}");
+        write!(stream, "{request} HTTP/1.1\r\n{headers}\r\n").unwrap();
+
+        let mut status = [0; 12];
+        stream.read_exact(&mut status).unwrap();
+        (String::from_utf8_lossy(&status[9..]).into_owned(), stream)
+    };
+    assert_eq!(node.cli(&["exec", "-d", id, "--", "nc", "-l", "-p", "49999", "-e", "sh", "-c", SERVER]).code, Some(0));
+    sh(node, id, "until grep -qi ':C34F ' /proc/net/tcp*; do sleep 0.1; done");
+
+    let mut streams = Vec::new();
+    for (request, more, expected) in [
+        ("GET /socket", "E2b-Sandbox-Port: 49999\r\nConnection: upgrade\r\nUpgrade: websocket\r\n", "101"),
+        (
+            "POST /files?path=/tmp/f&username=root",
+            "Content-Length: 9\r\nExpect: 100-continue\r\nContent-Type: application/octet-stream\r\n",
+            "100",
+        ),
+        ("GET /files?path=/dev/zero&username=root", "", "200"),
+    ] {
+        let (status, stream) = open(request, more);
+        assert_eq!(status, expected, "{request}");
+        streams.push((request, stream));
+    }
+
+    node.json(&["user", "rm", "sdk"]);
+    for (request, mut stream) in streams {
+        if let Err(error) = std::io::copy(&mut stream, &mut std::io::sink()) {
+            assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset, "{request}");
+        }
+    }
+    assert_eq!(open("GET /envs", "").0, "401");
 }
 
 fn assert_names_resolve(web: &Guest<'_>, db: &Guest<'_>, client: &Guest<'_>) {
