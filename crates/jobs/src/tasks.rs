@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use api::wire::{JobHere, LogQuery, Purpose, TaskFrom};
 use control::State;
+use control::catalog::Kind;
 use control::command::Kept;
 use control::quota::Amounts;
 use control::reconcile::Run;
@@ -23,7 +24,7 @@ use parking_lot::{Mutex, MutexGuard};
 use storage::volumes::LocalVolumes;
 use tenants::accounts::{Accounts, Permit};
 use tokio::sync::{Notify, Semaphore, watch};
-use types::{Epoch, Reason};
+use types::{Epoch, FullName, Reason};
 
 use self::first_tasks::{FIRST_TASKS, FirstTasks, Gate};
 use crate::keeper::{Finished, Keeper};
@@ -275,7 +276,7 @@ impl Tasks {
 
         // Fetch the payload and the volumes before taking a fork permit, so that a slow fetch does not block other batches.
         let prepared = match self.payloads.of(&spec).await {
-            Ok(payload) => self.settings_of(&payload).await.map(|settings| (payload, settings)),
+            Ok(payload) => self.settings_of(&spec, &payload).await.map(|settings| (payload, settings)),
             Err(error) => Err(error.to_string()),
         };
         let admitted = if is_limited { self.admit(&spec, &assignments[0]).await } else { Ok(Permit::default()) };
@@ -345,9 +346,11 @@ impl Tasks {
     }
 
     /// Returns the settings of a batch's machines, with their volumes opened.
-    async fn settings_of(&self, payload: &Payload) -> Result<MachineSettings, String> {
+    async fn settings_of(&self, spec: &JobSpec, payload: &Payload) -> Result<MachineSettings, String> {
         let mut settings = MachineSettings::new(payload.terms()).map_err(|error| format!("{error}; {}", error.remedy()))?;
         settings.purpose = Purpose::Task;
+        settings.is_of_checkpoint =
+            FullName::parse(&spec.about.template).is_ok_and(|template| Kind::of(&template.name) == Kind::Checkpoint);
         self.volumes.open(&mut settings).await.map_err(|error| format!("{error}; {}", error.remedy()))?;
         Ok(settings)
     }

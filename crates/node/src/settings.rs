@@ -70,6 +70,8 @@ pub struct MachineSettings {
     pub inheritance: Option<Arc<Inheritance>>,
     /// Whether the child replaces a machine, in a rollback or a move.
     pub is_replacement: bool,
+    /// Whether the children are the tasks of a job on a checkpoint, which keep its machine's variables.
+    pub is_of_checkpoint: bool,
     /// Whether the children get variables after the fork. Commands that were stopped for their mounts wait for those.
     pub awaits_variables: bool,
     /// Whether the children have a way out only because of their private networks.
@@ -264,6 +266,7 @@ impl MachineSettings {
             offline_egress: None,
             volumes: Vec::new(),
             written_volumes: Vec::new(),
+            is_of_checkpoint: false,
             awaits_variables: false,
             private_addresses: Arc::default(),
             reservation: None,

@@ -205,6 +205,10 @@ fn real_volumes_and_snapshots_that_mount_them_leave_their_cluster() {
         assert_eq!(sh(node, &child, r#"echo "[$KEY] [$OWN]""#), expected, "{arguments:?}");
         node.json(&["kill", &child]);
     }
+    for (template, expected) in [("keyed", "[]"), (checkpoint.as_str(), "[sk-1]")] {
+        let said = node.cli(&["run", template, "-n", "1", "--quiet", "--", "sh", "-c", r#"printf %s "[$KEY]""#]);
+        assert!(said.out.contains(&format!(r#""stdout":"{expected}""#)), "{template}: {said:?}");
+    }
     let resized = node.cli(&["fork", "keyed", "--ram", "96MiB"]);
     assert!(resized.code != Some(0) && resized.err.contains("/dev/shm/note"), "{resized:?}");
 

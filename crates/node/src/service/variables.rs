@@ -77,6 +77,7 @@ fn continues_machine(image: &Image, spec: &ForkSpec) -> bool {
     let settings = &spec.settings;
     let is_template = image.name.as_ref().is_some_and(|name| Kind::of(&name.name).is_template());
     let is_branch = matches!(spec.from, ForkFrom::Machine(_)) || image.inheritance.is_some() && !is_template;
+    let is_of_checkpoint = settings.is_of_checkpoint || settings.inheritance.is_some();
 
-    is_branch || settings.inheritance.is_some() || settings.was.is_some() || settings.is_replacement || settings.is_inspection()
+    is_branch || is_of_checkpoint || settings.was.is_some() || settings.is_replacement || settings.is_inspection()
 }
