@@ -36,3 +36,5 @@ mod sys;
 mod trees;
 
 pub use capabilities::Capabilities;
+#[cfg(feature = "guest")]
+pub use sys::Allocator;

@@ -205,6 +205,15 @@ fn real_volumes_and_snapshots_that_mount_them_leave_their_cluster() {
         assert_eq!(sh(node, &child, r#"echo "[$KEY] [$OWN]""#), expected, "{arguments:?}");
         node.json(&["kill", &child]);
     }
+    // The pattern does not match itself, since the agent has the command too.
+    let search = r#"grep " rw" /proc/1/maps | while read range rest; do
+        first=$((0x${range%-*} / 4096)); end=$((0x${range#*-} / 4096))
+        [ $((end - first)) -gt 256 ] || dd if=/proc/1/mem bs=4096 skip=$first count=$((end - first)) 2>/dev/null
+    done | tr -d '\0' | grep -c 'sk-[1]' || true"#;
+    let child = only_child(&node.json(&["fork", "keyed"]));
+    assert_eq!(sh(node, &child, search), "0", "copies in the agent's memory");
+    node.json(&["kill", &child]);
+
     for (template, expected) in [("keyed", "[]"), (checkpoint.as_str(), "[sk-1]")] {
         let said = node.cli(&["run", template, "-n", "1", "--quiet", "--", "sh", "-c", r#"printf %s "[$KEY]""#]);
         assert!(said.out.contains(&format!(r#""stdout":"{expected}""#)), "{template}: {said:?}");

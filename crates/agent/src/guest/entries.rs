@@ -26,6 +26,10 @@ pub(super) fn serve(stream: &mut VsockStream, order: FileOrder) -> Result<(), Fr
     let home = of_user(user.as_deref());
     match &operation {
         FileOperation::Write { attributes } => {
+            // The content has not been received yet.
+            if path == crate::sandbox::VARIABLES {
+                crate::sys::wipe_freed_memory();
+            }
             return write(stream, home, |content, home| write_file(content, home, &home.path(&path), attributes));
         }
         FileOperation::Replace => return write(stream, home, |content, home| replace_file(content, home, &home.path(&path))),
