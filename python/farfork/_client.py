@@ -300,9 +300,13 @@ class BaseClient(ABC, Generic[N, M, G, J]):
         """Kills the running and paused machines that a network connects. The networks of a copy end with them."""
         await self._api.call("POST", f"/v1/networks/{segment(name)}/kill")
 
-    async def _snapshot_network(self, name: str, snapshot: str) -> GroupSnapshot:
-        """Saves the state of a network's group under the name `snapshot`. Its machines keep running."""
-        return parse(GroupSnapshot, await self._api.call("POST", f"/v1/networks/{segment(name)}/snapshot", name=snapshot))
+    async def _snapshot_network(self, name: str, snapshot: str, *, allow_variables: bool = False) -> GroupSnapshot:
+        """Saves the state of a network's group under the name `snapshot`. Its machines keep running.
+
+        `allow_variables` is as for the snapshot of one machine.
+        """
+        path = f"/v1/networks/{segment(name)}/snapshot"
+        return parse(GroupSnapshot, await self._api.call("POST", path, name=snapshot, allow_variables=allow_variables or None))
 
     async def _network_snapshots(self) -> list[GroupSnapshot]:
         return parse_all(GroupSnapshot, (await self._api.call("GET", "/v1/network-snapshots"))["snapshots"])

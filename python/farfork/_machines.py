@@ -393,9 +393,12 @@ class BaseMachine(ABC, Generic[N]):
             "node"
         ]
 
-    async def _snapshot(self, name: str) -> None:
-        """Saves the machine's current state as a template."""
-        await self._api.call("POST", f"/v1/machines/{self.id}/snapshot", name=name)
+    async def _snapshot(self, name: str, *, allow_variables: bool = False) -> None:
+        """Saves the machine's current state as a template.
+
+        A running program that holds the machine's variables prevents that, unless `allow_variables` lets every fork read them.
+        """
+        await self._api.call("POST", f"/v1/machines/{self.id}/snapshot", name=name, allow_variables=allow_variables or None)
 
     async def _diff(
         self,

@@ -194,9 +194,14 @@ export class Client {
     await this.#api.call("post", "/v1/networks/{name}/kill", { path: { name } });
   }
 
-  /** Saves the state of a network's group under the name `snapshot`. Its machines keep running. */
-  async snapshotNetwork(name: string, snapshot: string): Promise<Schemas["GroupSnapshot"]> {
-    return this.#api.call("post", "/v1/networks/{name}/snapshot", { path: { name }, body: { name: snapshot } });
+  /** Saves the state of a network's group under the name `snapshot`. Its machines keep running. The option is that of `Machine.snapshot`. */
+  async snapshotNetwork(
+    name: string,
+    snapshot: string,
+    { allowVariables }: { allowVariables?: boolean } = {},
+  ): Promise<Schemas["GroupSnapshot"]> {
+    const body = { name: snapshot, allow_variables: allowVariables };
+    return this.#api.call("post", "/v1/networks/{name}/snapshot", { path: { name }, body });
   }
 
   async networkSnapshots(): Promise<Schemas["GroupSnapshot"][]> {

@@ -247,9 +247,13 @@ export class Machine implements AsyncDisposable {
     this.privateAddress = (await this.#api.call("post", "/v1/machines/{id}/networks", { path: this.#path, body })).address ?? undefined;
   }
 
-  /** Saves the machine's current state as a template. */
-  async snapshot(name: string): Promise<void> {
-    await this.#api.call("post", "/v1/machines/{id}/snapshot", { path: this.#path, body: { name } });
+  /**
+   * Saves the machine's current state as a template. A running program that holds the machine's variables prevents that, unless
+   * `allowVariables` lets every fork read them.
+   */
+  async snapshot(name: string, { allowVariables }: { allowVariables?: boolean } = {}): Promise<void> {
+    const body = { name, allow_variables: allowVariables };
+    await this.#api.call("post", "/v1/machines/{id}/snapshot", { path: this.#path, body });
   }
 
   /** Returns the files that differ from `old`. Throws `IncompleteError` if the result lacks a change. */

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use api::client::Parsed;
-use api::wire::{CopiesAnswer, CopyGroupRequest, Group, GroupSnapshot, MoveRequest, NameRequest, ResumeGroupRequest};
+use api::wire::{CopiesAnswer, CopyGroupRequest, Group, GroupSnapshot, MoveRequest, ResumeGroupRequest, SnapshotRequest};
 use clap::{Args, Subcommand};
 
 use super::error::CliError;
@@ -66,6 +66,9 @@ Examples:
         group: GroupArgument,
         /// Name for the snapshot; at most 40 characters
         name: String,
+        /// Also save programs that hold their machine's variables, so that every copy can read the values
+        #[arg(long)]
+        allow_variables: bool,
     },
     /// Start copies of a group from its snapshot
     #[command(after_help = "Examples:\n  farfork network fork seeded\n  farfork network fork seeded -n 3 --on node-2")]
@@ -149,8 +152,9 @@ pub(super) async fn run(command: Command, context: &Context) -> Result<ExitCode,
             let answer = client.kill_network(&network).await?;
             context.output.answer(&answer.raw, || lines("killed", &answer.value))?;
         }
-        Command::Snapshot { group: GroupArgument { network }, name } => {
-            let answer = with_progress("saving", &network, client.snapshot_network(&network, &NameRequest { name })).await?;
+        Command::Snapshot { group: GroupArgument { network }, name, allow_variables } => {
+            let request = SnapshotRequest { name, allow_variables };
+            let answer = with_progress("saving", &network, client.snapshot_network(&network, &request)).await?;
             print_snapshots(&answer.raw, std::slice::from_ref(&answer.value), false, context).await?;
         }
         Command::Snapshots(SnapshotsCommand::Ls { quiet }) => {

@@ -8,9 +8,9 @@ const interpreter = require('@e2b/code-interpreter')
 // Without this variable the SDKs would connect to E2B's own service.
 assert.ok(process.env.E2B_API_URL)
 
-function inSandbox(name, body, kind = Sandbox) {
+function inSandbox(name, body, kind = Sandbox, metadata = {}) {
   test(name, { timeout: 300_000 }, async () => {
-    const box = await kind.create({ metadata: { name }, envs: { A: 'of all' } })
+    const box = await kind.create({ metadata: { name, ...metadata }, envs: { A: 'of all' } })
     try {
       await body(box)
     } finally {
@@ -89,6 +89,12 @@ inSandbox('a program continues in a fork, in a snapshot and after a pause', asyn
     await one.kill()
   }
   assert.ok(await Sandbox.deleteSnapshot(snapshotId))
+}, Sandbox, { allow_variables: 'true' })
+
+inSandbox('a program with the variables of its sandbox prevents a snapshot', async (box) => {
+  const program = await box.commands.run('sleep 999', { background: true, timeoutMs: 0 })
+  await program.disconnect()
+  await assert.rejects(box.createSnapshot(), /holds A/)
 })
 
 inSandbox('code', async (box) => {

@@ -166,7 +166,7 @@ impl Build<'_> {
         machine.connect().await?.round_trip(&ToAgent::Gate(ALLOW_ALL)).await?;
         let (builds, caller) = (self.builds.clone(), self.caller.clone());
         uncancelled(async move {
-            let saved = builds.templates.snapshot(&caller, &machine.id.to_string(), slot.name.name.clone()).await;
+            let saved = builds.templates.snapshot(&caller, &machine.id.to_string(), slot.name.name.clone(), true).await;
             machine.end().await;
             builds.saved_layer(&slot, saved.map(drop)).await
         })

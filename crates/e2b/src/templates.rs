@@ -95,7 +95,9 @@ pub(crate) async fn snapshot(
     }
     let given = Vec::from_iter(new.name.map(|name| name_of(&caller, &name)).transpose()?.map(|name| name.name));
     let id = tags::generate_name(tags::Kind::Snapshot, sandbox.record.id.as_uuid());
-    gateway.services.tags.snapshot_with_tags(&caller, &sandbox.record, &id, &given).await?;
+    // The SDKs have no such option, so the sandbox's metadata holds it.
+    let allows_variables = sandbox.record.terms.labels.get("allow_variables").is_some_and(|value| value == "true");
+    gateway.services.tags.snapshot_with_tags(&caller, &sandbox.record, &id, &given, allows_variables).await?;
     Ok((StatusCode::CREATED, Json(row(&sandbox.record.tenant, &id, given.iter()))))
 }
 

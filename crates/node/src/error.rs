@@ -82,6 +82,8 @@ pub enum NodeError {
     NotVerifiable { id: String },
     #[error("machines of image {id} have no network interface")]
     NoNetworkCard { id: String },
+    #[error("every fork of a snapshot could read the variables of machine {id}: {holder}")]
+    VariablesHeld { id: String, holder: String },
     #[error("invalid number of holders {count}: must be 1 to {HOLDERS_MAX}")]
     Holders { count: usize },
     #[error("an image held by other nodes can only be forked on the node that receives the request")]
@@ -129,6 +131,7 @@ impl NodeError {
             Self::Limit => ErrorCode::BadLimit,
             Self::RateLimit(_) | Self::Mount { .. } | Self::NotMounted { .. } | Self::Join { .. } => ErrorCode::BadRequest,
             Self::Labels { .. } | Self::Lifetime | Self::Egress(_) | Self::Publish { .. } => ErrorCode::BadRequest,
+            Self::VariablesHeld { .. } => ErrorCode::BadRequest,
             Self::NoNat => ErrorCode::NoGuestNetwork,
             Self::ClassIsGiven | Self::NothingNamed | Self::IdsAndAll | Self::RemoteElsewhere => ErrorCode::BadRequest,
             Self::NoNetworkCard { .. } => ErrorCode::NoNetworkCard,
@@ -211,6 +214,9 @@ impl NodeError {
             Self::NotVerifiable { .. } => "fork without verification, or from the probe guest",
             Self::NoNetworkCard { .. } => {
                 "rebuild the template, since older templates may have no network interface; or omit --network"
+            }
+            Self::VariablesHeld { .. } => {
+                "stop that process, or take a checkpoint; to share the values, use `farfork snapshot --allow-variables`"
             }
             Self::Busy { .. } => "wait a moment and retry",
             Self::Stopping => "retry when the node has restarted",

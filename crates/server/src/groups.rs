@@ -2,7 +2,8 @@
 
 use api::Caller;
 use api::wire::{
-    CopiesAnswer, CopyGroupRequest, Group, GroupSnapshot, GroupSnapshotsAnswer, MoveRequest, NameRequest, ResumeGroupRequest,
+    CopiesAnswer, CopyGroupRequest, Group, GroupSnapshot, GroupSnapshotsAnswer, MoveRequest, ResumeGroupRequest,
+    SnapshotRequest,
 };
 use axum::Json;
 use axum::extract::{Extension, State as Shared};
@@ -117,7 +118,7 @@ pub(crate) async fn kill_group(
     path = "/v1/networks/{name}/snapshot",
     tag = "networks",
     params(("name" = String, Path, description = "Name of any of the group's networks")),
-    request_body = NameRequest,
+    request_body = SnapshotRequest,
     responses((status = 200, description = "The snapshot is saved", body = GroupSnapshot))
 )]
 pub(crate) async fn snapshot_group(
@@ -125,10 +126,10 @@ pub(crate) async fn snapshot_group(
     Extension(caller): Extension<Caller>,
     Extension(about): Extension<AuditSubject>,
     PathText(name): PathText,
-    JsonBody(request): JsonBody<NameRequest>,
+    JsonBody(request): JsonBody<SnapshotRequest>,
 ) -> Result<Json<GroupSnapshot>, ApiError> {
     about.set(|| format!("{:.200}", request.name));
-    Ok(Json(app.services().group_snapshots.create(&caller, &name, &request.name).await?))
+    Ok(Json(app.services().group_snapshots.create(&caller, &name, &request.name, request.allow_variables).await?))
 }
 
 /// Lists the snapshots of groups

@@ -256,7 +256,11 @@ impl Images {
             self.local.host().run_read_only(move |service| Ok(service.images().image(&looked_up)?.image.facts.tenant)).await?;
         self.quotas.check_storage_quota(&tenant).await?;
         let full_name = FullName { tenant, name: name.clone() };
-        let saved = self.templates.make_template(&full_name, move |service| service.images().save(&id, &name)).await?;
+        let saving = self.templates.make_template(&full_name, move |service| {
+            service.machines().check_image_variables_unheld(&service.images().image(&id)?.image)?;
+            service.images().save(&id, &name)
+        });
+        let saved = saving.await?;
 
         crate::files::wait_for_copies(&self.local, &full_name).await?;
         Ok(view::image(&saved))

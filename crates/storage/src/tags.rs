@@ -177,13 +177,14 @@ impl Tags {
         machine: &Record,
         id: &Name,
         tags: &[Name],
+        allows_variables: bool,
     ) -> Result<(), OperationError> {
         let member = self.local.member()?;
         let full = |name: &Name| FullName { tenant: machine.tenant.clone(), name: name.clone() };
         for tag in tags {
             self.check_tag(&full(tag)).await?;
         }
-        self.templates.snapshot(caller, &machine.id.to_string(), id.clone()).await?;
+        self.templates.snapshot(caller, &machine.id.to_string(), id.clone(), allows_variables).await?;
         let digest = Membership::template(&*member.read_after_commit().await?, &full(id));
         let digest = digest.ok_or_else(|| NodeError::UnknownTemplate { name: id.to_string() })?;
         for tag in tags {

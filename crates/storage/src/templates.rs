@@ -634,8 +634,15 @@ impl Templates {
     /// once other nodes have their copies.
     ///
     /// # Errors
-    /// Fails if the machine is not found, and otherwise like `Self::make_template`.
-    pub async fn snapshot(self: &Arc<Self>, caller: &Caller, given: &str, name: Name) -> Result<TemplateView, OperationError> {
+    /// Fails if the machine is not found, if a running program holds its variables without `allows_variables`, and otherwise like
+    /// `Self::make_template`.
+    pub async fn snapshot(
+        self: &Arc<Self>,
+        caller: &Caller,
+        given: &str,
+        name: Name,
+        allows_variables: bool,
+    ) -> Result<TemplateView, OperationError> {
         let id = self.local.service().machines().id_of(given, caller.tenant())?;
         let machine = self.local.machine(id)?;
         self.volumes.check_copyable(&machine).await?;
@@ -652,6 +659,9 @@ impl Templates {
             let named = name.clone();
             let making = this.make_template(&name, move |service| {
                 service.admit_snapshot(id)?;
+                if !allows_variables {
+                    service.machines().check_variables_unheld(id)?;
+                }
                 service.snapshot(id, &named).and_then(|_| service.images().template(&named))
             });
             let template = making.await?;

@@ -36,6 +36,9 @@ let interrupt;
 let machineVariables = '';
 /** @type {Map<string, string | undefined>} */
 const replaced = new Map();
+// Stays open once this process has had the variables. It tells the node that a snapshot would give them away.
+/** @type {number | undefined} */
+let variablesDescriptor;
 
 /** Runs the hooks, once per machine. @param {Forked} request @returns {Response} */
 function forked({ seed, machine }) {
@@ -69,6 +72,7 @@ function writeAll(fd, bytes) {
 function updateVariables() {
   const current = fs.existsSync(MACHINE_VARIABLES) ? fs.readFileSync(MACHINE_VARIABLES, 'utf8') : '';
   if (current === machineVariables) return;
+  if (current && variablesDescriptor === undefined) variablesDescriptor = fs.openSync(MACHINE_VARIABLES, 'r');
 
   for (const [name, earlier] of replaced) {
     if (earlier === undefined) delete process.env[name];

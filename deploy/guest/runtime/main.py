@@ -49,6 +49,8 @@ _forks: dict[str, Message] = {}
 # The content of MACHINE_VARIABLES that is in the environment, and the values that it has replaced.
 _variables = b""
 _replaced: dict[bytes, bytes | None] = {}
+# Stays open once this process has had the variables. It tells the node that a snapshot would give them away.
+_variables_descriptor: int | None = None
 _is_evaluating = False
 _has_workers = False
 _pid = os.getpid()
@@ -187,13 +189,16 @@ def _run(code: str) -> str | None:
 
 def _update_variables() -> None:
     """Sets the machine's variables, and takes back those that it no longer has, as in the fork of a snapshot."""
-    global _variables
+    global _variables, _variables_descriptor
     current = b""
     if os.access(MACHINE_VARIABLES, os.R_OK):
         with open(MACHINE_VARIABLES, "rb") as file:
             current = file.read()
     if current == _variables:
         return
+
+    if current and _variables_descriptor is None:
+        _variables_descriptor = os.open(MACHINE_VARIABLES, os.O_RDONLY)
 
     while _replaced:
         name, earlier = _replaced.popitem()

@@ -3,6 +3,7 @@
 import base64
 import codecs
 import contextlib
+import functools
 import io
 import json
 import os
@@ -27,8 +28,9 @@ from IPython.core.displaypub import DisplayPublisher
 from IPython.core.interactiveshell import InteractiveShell
 from traitlets.config import Config
 
+MACHINE_VARIABLES = Path("/run/farfork-variables")
 # The variables that name the CA for secrets, and those of the machine.
-VARIABLES = (Path("/dev/.farfork-ca/variables"), Path("/run/farfork-variables"))
+VARIABLES = (Path("/dev/.farfork-ca/variables"), MACHINE_VARIABLES)
 FORMATS = {
     "text/plain": "text",
     "text/html": "html",
@@ -191,7 +193,16 @@ class Reseeder:
             self.reseed_if_forked()
 
 
+@functools.cache
+def hold_open(file: Path) -> int:
+    return os.open(file, os.O_RDONLY)
+
+
 def load_variables() -> None:
+    # The open file tells the node that a snapshot of this process would give the variables away.
+    with contextlib.suppress(FileNotFoundError):
+        hold_open(MACHINE_VARIABLES)
+
     for file in VARIABLES:
         with contextlib.suppress(FileNotFoundError):
             os.environ.update(one.partition("=")[::2] for one in file.read_text().split("\0") if "=" in one)

@@ -218,6 +218,13 @@ fn real_volumes_and_snapshots_that_mount_them_leave_their_cluster() {
         let said = node.cli(&["run", template, "-n", "1", "--quiet", "--", "sh", "-c", r#"printf %s "[$KEY]""#]);
         assert!(said.out.contains(&format!(r#""stdout":"{expected}""#)), "{template}: {said:?}");
     }
+
+    // No fork could take the variables from a running program.
+    assert_eq!(node.cli(&["exec", "-d", &keyed, "--", "sleep", "999"]).code, Some(0));
+    let held = node.cli(&["snapshot", &keyed, "held"]);
+    assert!(held.code != Some(0) && held.err.contains("(sleep) holds KEY") && !held.err.contains("sk-1"), "{held:?}");
+    node.json(&["snapshot", &keyed, "held", "--allow-variables"]);
+
     let resized = node.cli(&["fork", "keyed", "--ram", "96MiB"]);
     assert!(resized.code != Some(0) && resized.err.contains("/dev/shm/note"), "{resized:?}");
 

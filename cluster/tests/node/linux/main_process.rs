@@ -27,9 +27,12 @@ fn real_eval_sees_the_variables_of_its_machine_but_not_those_of_a_snapshot() {
     let node = node_with(PYTHON);
     let code = "import os; os.environ.get('TOKEN'), os.popen('echo $TOKEN').read()";
     node.json(&["fork", PYTHON.name, "--name", "given", "-e", "TOKEN=a=b"]);
+    node.json(&["snapshot", "given", "unread"]);
     assert_eq!(eval(&node, "given", code), r"('a=b', 'a=b\n')");
 
-    node.json(&["snapshot", "given", "later"]);
+    let refused = node.cli(&["snapshot", "given", "later"]);
+    assert!(refused.code != Some(0) && refused.err.contains("holds TOKEN"), "{refused:?}");
+    node.json(&["snapshot", "given", "later", "--allow-variables"]);
     node.json(&["fork", "later", "--name", "other"]);
     assert_eq!(eval(&node, "other", code), r"(None, '\n')");
 

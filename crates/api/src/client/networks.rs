@@ -4,7 +4,7 @@ use super::path::path;
 use super::{Client, ClientError, Parsed};
 use crate::wire::{
     CopiesAnswer, CopyGroupRequest, CreateNetworkRequest, Group, GroupSnapshot, GroupSnapshotsAnswer, Joined, MoveRequest,
-    NameRequest, Network, NetworksAnswer, ResumeGroupRequest, SetNetworksRequest,
+    Network, NetworksAnswer, ResumeGroupRequest, SetNetworksRequest, SnapshotRequest,
 };
 
 impl Client {
@@ -84,7 +84,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the network has no running members, or the name is taken.
-    pub async fn snapshot_network(&self, name: &str, request: &NameRequest) -> Result<Parsed<GroupSnapshot>, ClientError> {
+    pub async fn snapshot_network(&self, name: &str, request: &SnapshotRequest) -> Result<Parsed<GroupSnapshot>, ClientError> {
         self.post(&path(&["networks", name, "snapshot"]), request).await
     }
 

@@ -16,9 +16,9 @@ use crate::wire::{
     AuditAnswer, AuditQuery, BranchRequest, BuildRequest, Certificate, ClusterAnswer, DeriveRequest, ExplainAnswer,
     ExplainQuery, ForkAnswer, ForkRequest, Image, ImagesAnswer, JobAnswer, JobRequest, JobsAnswer, KillAnswer, KillRequest,
     LifetimeRequest, LogQuery, MachineAnswer, MachinesAnswer, MachinesQuery, NameRequest, NodeAnswer, NodeFactsAnswer,
-    PausedAnswer, PausedMachine, RemoveImageQuery, RemovedAnswer, ResultsQuery, ResumeRequest, Resumed, TaskAnswer, TaskLog,
-    Template, TemplatesAnswer, TokenAnswer, TokenRequest, TrustAnswer, TrustRequest, TrustedNode, UserAnswer, UserRequest,
-    UsersAnswer, WhoAnswer,
+    PausedAnswer, PausedMachine, RemoveImageQuery, RemovedAnswer, ResultsQuery, ResumeRequest, Resumed, SnapshotRequest,
+    TaskAnswer, TaskLog, Template, TemplatesAnswer, TokenAnswer, TokenRequest, TrustAnswer, TrustRequest, TrustedNode,
+    UserAnswer, UserRequest, UsersAnswer, WhoAnswer,
 };
 
 /// Change to a node's membership, for [`Client::change_node`].
@@ -131,7 +131,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the machine is not running, or the name is taken.
-    pub async fn snapshot(&self, id: &str, request: &NameRequest) -> Result<Parsed<Template>, ClientError> {
+    pub async fn snapshot(&self, id: &str, request: &SnapshotRequest) -> Result<Parsed<Template>, ClientError> {
         self.post(&path(&["machines", id, "snapshot"]), request).await
     }
 

@@ -175,6 +175,19 @@ pub struct NameRequest {
     pub name: String,
 }
 
+/// Request to save a running machine or group.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SnapshotRequest {
+    /// Name of 1 to 64 characters out of a-z 0-9 . _ - that begins with a letter or digit.
+    #[schema(pattern = "^[a-z0-9][a-z0-9._-]{0,63}$")]
+    pub name: String,
+    /// Whether to save programs that hold their machine's variables, so that every fork can read the values. By default, such a
+    /// program fails the request with `BAD_REQUEST`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_variables: bool,
+}
+
 /// Parameters of a request to remove an image.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use agent::build::BuildRequest;
 use agent::protocol::ToAgent;
 use agent::protocol::workload::WorkloadRequest;
-use api::wire::{BranchRequest, DetachVolumesRequest, NameRequest, Terms};
+use api::wire::{BranchRequest, DetachVolumesRequest, SnapshotRequest, Terms};
 use bollard_stubs::models::ContainerConfig;
 use dockerfile::Config;
 use hyper::StatusCode;
@@ -80,7 +80,7 @@ async fn capture(engine: &Engine, container: &Container) -> Result<Content> {
         drop(guest);
 
         let name = new_template_name();
-        engine.client.snapshot(&branch, &NameRequest { name: name.clone() }).await?;
+        engine.client.snapshot(&branch, &SnapshotRequest { name: name.clone(), allow_variables: false }).await?;
         Ok::<Content, Error>(Content::Snapshot(name))
     };
     let saved = saving.await;

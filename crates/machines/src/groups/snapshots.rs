@@ -107,8 +107,15 @@ impl GroupSnapshots {
     /// Saves the group of a network whose members run on this node, at one instant. The snapshot belongs to the network's tenant.
     ///
     /// # Errors
-    /// Fails if the name is invalid or taken, a machine cannot be saved, or without a quorum.
-    pub async fn create(self: &Arc<Self>, caller: &Caller, given: &str, name: &str) -> Result<GroupSnapshot, OperationError> {
+    /// Fails if the name is invalid or taken, a machine cannot be saved, or without a quorum. Without `allows_variables`, it also
+    /// fails if a running program holds its machine's variables.
+    pub async fn create(
+        self: &Arc<Self>,
+        caller: &Caller,
+        given: &str,
+        name: &str,
+        allows_variables: bool,
+    ) -> Result<GroupSnapshot, OperationError> {
         let network = self.forks.networks.group_here(caller, given).await?;
         let name = FullName { tenant: network.tenant.clone(), name: Name::parse(name).map_err(NodeError::from)? };
         if name.name.as_str().len() > NAME_BYTES_MAX || name.name.as_str().ends_with('.') {
@@ -127,8 +134,11 @@ impl GroupSnapshots {
         self.quotas.check_storage_quota(&name.tenant).await?;
 
         let machines = self.forks.networks.machines_of(&Unit::Group(network.clone()))?;
-        for image in Vec::from_iter(machines.into_iter().map(|machine| machine.image)) {
+        for (id, image) in Vec::from_iter(machines.into_iter().map(|machine| (machine.forked.id, machine.image))) {
             self.local.until_settled(image).await?;
+            if !allows_variables {
+                self.local.host().work(move |service| service.machines().check_variables_unheld(id)).await?;
+            }
         }
 
         let this = Arc::clone(self);

@@ -17,7 +17,7 @@
 //! | `transition` | a pause, resume, move, rollback or adoption in progress |
 //! | [`volumes`] | mounting volumes in new machines, and flushing them before a pause or a kill |
 //! | `attachments` | attaching volumes to running machines, and detaching them |
-//! | `variables` | removing a machine's variables from the forks of its snapshots |
+//! | `variables` | keeping a machine's variables from the forks of its snapshots |
 //! | `tenants` | resources, usage and events of tenants |
 //! | `interception` | making guests trust the CA of their secrets |
 //! | [`cluster`] | queries from the cluster layer |

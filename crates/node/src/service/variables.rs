@@ -2,13 +2,14 @@
 //!
 //! The variables are a file in the guest, so every image of the machine has them. Taking them out of the machine for its snapshot
 //! would also take them from the programs and branches that start meanwhile. So each fork removes its own copy, before any client
-//! can reach it.
+//! can reach it. No fork can take them from a running program, so such a program prevents the snapshot.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use agent::protocol::ToAgent;
-use agent::sandbox::{FileOperation, FileOrder, VARIABLES};
+use agent::protocol::{FromAgent, ToAgent};
+use agent::sandbox::{Entry, FileOperation, FileOrder, VARIABLES};
 use control::catalog::Kind;
 use types::MachineId;
 
@@ -16,13 +17,57 @@ use super::fork::{ForkFrom, ForkSpec};
 use super::in_parallel;
 use super::machines::Machines;
 use crate::error::NodeError;
-use crate::guest::blocking::{AgentError, BlockingClient};
+use crate::guest::blocking::{AgentError, BlockingClient, unexpected};
 use crate::guest::guest_error;
-use crate::registry::Image;
+use crate::registry::{Image, Origin};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// Variables that name the CA for secrets. With an old agent, they are in the same file.
+const CA_VARIABLES: [&str; 7] = [
+    "FARFORK_CA_FILE",
+    "NODE_EXTRA_CA_CERTS",
+    "SSL_CERT_FILE",
+    "REQUESTS_CA_BUNDLE",
+    "CURL_CA_BUNDLE",
+    "GIT_SSL_CAINFO",
+    "PIP_CERT",
+];
+/// Maximum number of variables that an error names.
+const NAMES_MAX: usize = 3;
 
 impl Machines {
+    /// Checks that no running program of a machine holds its variables, which the forks of a snapshot could read from that program.
+    ///
+    /// # Errors
+    /// [`NodeError::VariablesHeld`] if one does, or another error if the machine has ended or its agent does not respond.
+    pub fn check_variables_unheld(&self, id: MachineId) -> Result<(), NodeError> {
+        // Without an agent, a machine has no variables.
+        if self.running(id)?.readiness.is_none() {
+            return Ok(());
+        }
+
+        match self.greet_agent(id, TIMEOUT).and_then(|mut client| find_holder(&mut client)) {
+            Ok(None) => Ok(()),
+            Ok(Some(holder)) => Err(NodeError::VariablesHeld { id: id.to_string(), holder }),
+            Err(error) => Err(guest_error("looking for the machine's variables", &error, &self.console_of(id)).into()),
+        }
+    }
+
+    /// Like [`Self::check_variables_unheld`], for the image of a branch. Its programs run on in its parent and its children.
+    ///
+    /// # Errors
+    /// As for [`Self::check_variables_unheld`].
+    pub fn check_image_variables_unheld(&self, image: &Image) -> Result<(), NodeError> {
+        let Origin::Machine(parent) = image.origin else { return Ok(()) };
+        let parent = self.running(parent).ok();
+        let child = self.registry.running_where(|machine| machine.image == image.facts.id);
+
+        for machine in parent.into_iter().chain(child) {
+            self.check_variables_unheld(machine.forked.id)?;
+        }
+        Ok(())
+    }
+
     /// Removes the variables that new children have found in a snapshot. Children in which that fails are killed, and removed from
     /// `running`.
     pub(super) fn drop_variables(
@@ -80,4 +125,104 @@ fn continues_machine(image: &Image, spec: &ForkSpec) -> bool {
     let is_of_checkpoint = settings.is_of_checkpoint || settings.inheritance.is_some();
 
     is_branch || is_of_checkpoint || settings.was.is_some() || settings.is_replacement || settings.is_inspection()
+}
+
+/// Describes a process that holds some of the machine's variables, without their values.
+fn find_holder(client: &mut BlockingClient) -> Result<Option<String>, AgentError> {
+    if !client.capabilities()?.sandbox {
+        return Ok(None);
+    }
+    let file = String::from_utf8_lossy(&client.read_file(VARIABLES)?).into_owned();
+    let given = given_variables(&file);
+    if given.is_empty() {
+        return Ok(None);
+    }
+
+    let mut pids: Vec<u32> = Vec::new();
+    list(client, "/proc", |entry| pids.extend(entry.path.strip_prefix("/proc/").and_then(|name| name.parse::<u32>().ok())))?;
+
+    // Process 1 is the agent.
+    for pid in pids.into_iter().filter(|pid| *pid != 1) {
+        let environment = client.read_file(&format!("/proc/{pid}/environ"))?;
+        if environment.is_empty() {
+            continue;
+        }
+
+        // A process that has loaded the variables after its start, as a main process does, keeps their file open.
+        let mut has_loaded = false;
+        list(client, &format!("/proc/{pid}/fd"), |entry| {
+            has_loaded |= entry.target.is_some_and(|target| target.trim_end_matches(" (deleted)") == VARIABLES);
+        })?;
+
+        if let Some(held) = describe_held(&given, &String::from_utf8_lossy(&environment), has_loaded) {
+            let command = client.read_file(&format!("/proc/{pid}/comm"))?;
+            return Ok(Some(format!("process {pid} ({}) {held}", printable(String::from_utf8_lossy(&command).trim_end()))));
+        }
+    }
+    Ok(None)
+}
+
+/// Passes each entry of a directory to `visit`. A directory that is gone has none.
+fn list(client: &mut BlockingClient, path: &str, mut visit: impl FnMut(Entry)) -> Result<(), AgentError> {
+    let order = FileOrder { user: None, path: path.to_owned(), operation: FileOperation::List { depth: 1 } };
+    client.send_all(&[ToAgent::File(order)])?;
+    loop {
+        match client.next_message() {
+            Ok(FromAgent::File(entry)) => visit(entry),
+            Ok(FromAgent::Done) | Err(AgentError::Failed(_)) => return Ok(()),
+            Ok(other) => return Err(unexpected(&other)),
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// Returns the names and values in the file of a machine's variables that a user has given, and that are not empty.
+fn given_variables(file: &str) -> Vec<(&str, &str)> {
+    let all = file.split('\0').filter_map(|entry| entry.split_once('='));
+    all.filter(|(name, value)| !value.is_empty() && !CA_VARIABLES.contains(name)).collect()
+}
+
+/// Says which of the `given` variables a process holds. `environment` is its `/proc/PID/environ`.
+fn describe_held(given: &[(&str, &str)], environment: &str, has_loaded: bool) -> Option<String> {
+    let entries: Vec<Option<(&str, &str)>> = environment.split_terminator('\0').map(|entry| entry.split_once('=')).collect();
+    let own: BTreeSet<(&str, &str)> = entries.iter().flatten().copied().collect();
+    let held: Vec<(&str, &str)> = given.iter().copied().filter(|variable| has_loaded || own.contains(variable)).collect();
+    if !held.is_empty() {
+        return Some(format!("holds {}", names_of(&held)));
+    }
+
+    // Servers such as nginx and Redis move their environment, and write their title over the original.
+    entries.contains(&None).then(|| format!("hides its environment, and may hold {}", names_of(given)))
+}
+
+fn names_of(variables: &[(&str, &str)]) -> String {
+    let names: BTreeSet<&str> = variables.iter().map(|(name, _)| *name).collect();
+    let shown: Vec<String> = names.iter().take(NAMES_MAX).map(|name| printable(name)).collect();
+    let more = if names.len() > NAMES_MAX { " and more" } else { "" };
+    format!("{}{more}", shown.join(", "))
+}
+
+/// Shortens and escapes a guest's text for a message.
+fn printable(text: &str) -> String {
+    types::text::escape_unprintable(&format!("{text:.64}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn holders_are_described_without_values() {
+        let given = given_variables("KEY=old\0KEY=a=b\0MODE=fast\0EMPTY=\0SSL_CERT_FILE=/ca\0");
+        for (environment, has_loaded, expected) in [
+            ("PATH=/bin\0EMPTY=\0SSL_CERT_FILE=/ca\0", false, None),
+            ("PATH=/bin\0KEY=of the image\0", false, None),
+            ("PATH=/bin\0KEY=a=b\0", false, Some("holds KEY")),
+            ("KEY=old\0MODE=fast\0", false, Some("holds KEY, MODE")),
+            ("PATH=/bin\0", true, Some("holds KEY, MODE")),
+            ("er process\0\0\0", false, Some("hides its environment, and may hold KEY, MODE")),
+        ] {
+            assert_eq!(describe_held(&given, environment, has_loaded).as_deref(), expected, "{environment:?}");
+        }
+    }
 }

@@ -298,7 +298,7 @@ impl Process {
         let id = self.any_own_machine()?.to_string();
         let name = self.new_name("s");
         self.world.unacknowledged.lock().insert(File::Image(name.clone()));
-        self.services.templates.snapshot(&admin(), &id, name.name.clone()).await.map_err(text)?;
+        self.services.templates.snapshot(&admin(), &id, name.name.clone(), false).await.map_err(text)?;
         self.acknowledge("snapshot", name).await
     }
 
