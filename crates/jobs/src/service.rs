@@ -165,7 +165,7 @@ impl Jobs {
         check_numbers(&submission.request)?;
         self.quotas.check_storage_quota(&image.tenant).await?;
         resolve_for_job(&state, &image.tenant, &mut submission.request.volumes)?;
-        let files_unix_s = if submission.request.files.is_some() { second_after_image(&state, &image).await } else { 0 };
+        let files_unix_s = jobs.tasks.time_of_files(digest);
 
         // Encode the payload on another thread: a large payload takes long enough to block the async runtime.
         let cluster = Arc::clone(&state);
@@ -528,19 +528,6 @@ pub(crate) fn find(state: &State, caller: &Caller, given: &str) -> Result<JobId,
         (Some(_), more) => Err(JobError::AmbiguousJob { given: given.to_owned(), count: more + 1 }.into()),
         (None, _) => Err(JobError::UnknownJob(given.to_owned()).into()),
     }
-}
-
-/// Returns the current time in whole seconds, as archives have it, once that is later than the files of an image. Waits for the next
-/// second unless an earlier job shows that the image is old enough. A time in the future would make build tools fail.
-async fn second_after_image(state: &State, image: &ImageKey) -> u64 {
-    let now_ms = identity::clock::now_ms();
-    let is_earlier = |job: &Job| job.spec.image == *image && (state.time - job.submitted).as_secs() >= 1;
-    if state.jobs.values().any(is_earlier) {
-        return now_ms / 1000;
-    }
-
-    tokio::time::sleep(Duration::from_millis(1000 - now_ms % 1000)).await;
-    now_ms / 1000 + 1
 }
 
 /// Returns the digest of the request as it was sent.

@@ -24,7 +24,7 @@ use parking_lot::{Mutex, MutexGuard};
 use storage::volumes::LocalVolumes;
 use tenants::accounts::{Accounts, Permit};
 use tokio::sync::{Notify, Semaphore, watch};
-use types::{Epoch, FullName, Reason};
+use types::{Digest, Epoch, FullName, Reason};
 
 use self::first_tasks::{FIRST_TASKS, FirstTasks, Gate};
 use crate::keeper::{Finished, Keeper};
@@ -33,6 +33,7 @@ use crate::payload::Payload;
 use crate::payloads::Payloads;
 use crate::perform::Log;
 use crate::stopped;
+use crate::uploads::TemplateAges;
 
 /// Number of children forked in one call. The number is small because the first child's task cannot start until the last child
 /// has its identity, and a waiting guest's timer ticks cost CPU time.
@@ -61,6 +62,7 @@ struct Inner {
     here: HashMap<JobId, JobHere>,
     /// An entry for each job that has had tasks on this node.
     gates: HashMap<JobId, Gate>,
+    template_ages: TemplateAges,
     /// Number of tasks that have ended since the last heartbeat.
     ended: u64,
 }
@@ -264,11 +266,17 @@ impl Tasks {
         inner.runs.clear();
     }
 
-    /// Drops the counters and gates of jobs that no longer exist.
+    /// Drops the counters and gates of jobs that no longer exist, and notes new templates.
     pub fn tidy(&self, state: &State) {
         let mut inner = self.lock();
         inner.here.retain(|job, _| state.jobs.contains_key(job));
         inner.gates.retain(|job, _| state.jobs.contains_key(job));
+        inner.template_ages.update(state.templates.len(), state.templates.values().copied(), now_ms() / 1000);
+    }
+
+    /// Returns the modification time for the files of a new job on this template, in seconds since the Unix epoch.
+    pub(crate) fn time_of_files(&self, template: Digest) -> u64 {
+        self.lock().template_ages.second_after(template, now_ms() / 1000)
     }
 
     async fn run(self: Arc<Self>, spec: Arc<JobSpec>, assignments: Vec<Assignment>, is_limited: bool, gate: Gate) {

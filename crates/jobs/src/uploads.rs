@@ -1,6 +1,40 @@
 //! The archive of a job's files.
 
+use std::collections::BTreeMap;
 use std::io;
+
+use types::Digest;
+
+/// The second in which this node first saw each template. No file of the template is newer.
+#[derive(Default)]
+pub(crate) struct TemplateAges {
+    first_seen_unix_s: BTreeMap<Digest, u64>,
+    /// Time of the last update, and the number of templates then.
+    updated_unix_s: u64,
+    count: usize,
+}
+
+impl TemplateAges {
+    /// Notes the `count` templates that exist now. Within one second, it reads them again only if their number has changed.
+    pub(crate) fn update(&mut self, count: usize, templates: impl Iterator<Item = Digest>, now_unix_s: u64) {
+        if self.updated_unix_s == now_unix_s && self.count == count {
+            return;
+        }
+
+        let first_seen_unix_s = templates.map(|template| (template, self.first_seen(template, now_unix_s))).collect();
+        *self = Self { first_seen_unix_s, updated_unix_s: now_unix_s, count };
+    }
+
+    /// Returns a time for files that replace those of a template. It is in a later second than any of those, because archives and
+    /// caches such as Python's have whole seconds. Build tools dislike the future, so it is the current second where possible.
+    pub(crate) fn second_after(&self, template: Digest, now_unix_s: u64) -> u64 {
+        now_unix_s.max(self.first_seen(template, now_unix_s) + 1)
+    }
+
+    fn first_seen(&self, template: Digest, now_unix_s: u64) -> u64 {
+        self.first_seen_unix_s.get(&template).copied().unwrap_or(now_unix_s)
+    }
+}
 
 /// Gives the entries that have no modification time this one. Clients omit times, so that the same files make the same request.
 /// An archive that cannot be read stays as it is, and the guest reports that.
@@ -62,6 +96,21 @@ pub(crate) mod tests {
             builder.append_data(&mut header, path, io::empty()).unwrap();
         }
         builder.into_inner().unwrap()
+    }
+
+    #[test]
+    fn files_are_dated_after_their_template_and_no_later_than_needed() {
+        let old = Digest::of(b"old");
+        let new = Digest::of(b"new");
+        let mut ages = TemplateAges::default();
+        ages.update(1, [old].into_iter(), 99);
+        assert_eq!([old, new].map(|template| ages.second_after(template, 100)), [100, 101]);
+
+        ages.update(2, [old, new].into_iter(), 100);
+        assert_eq!([old, new].map(|template| ages.second_after(template, 100)), [100, 101]);
+
+        ages.update(2, [old, new].into_iter(), 101);
+        assert_eq!([old, new].map(|template| ages.second_after(template, 101)), [101, 101]);
     }
 
     #[test]
