@@ -248,8 +248,12 @@ impl Client {
 
     /// Sends a GET request and returns the streamed body, once the response headers have arrived.
     async fn open(&self, path: &str) -> Result<BodyStream, ClientError> {
+        self.open_request(self.request(Method::GET, path)).await
+    }
+
+    async fn open_request(&self, request: request::Builder) -> Result<BodyStream, ClientError> {
         let mut sender = self.connect().await?;
-        let request = self.request(Method::GET, path).body(Full::new(Bytes::new()));
+        let request = request.body(Full::new(Bytes::new()));
         let response = sender.send_request(request.map_err(|_| ClientError::Request)?).await?;
         let status = response.status();
         let body = response.into_body();

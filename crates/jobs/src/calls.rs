@@ -11,6 +11,9 @@ use types::Digest;
 
 use crate::outputs::{Attempt, OutputsResponse, Printed};
 
+/// Query of a request for outputs whose sender does not need what the tasks have printed and evaluated.
+pub const MINIMAL_QUERY: &str = "minimal";
+
 /// A request for outputs.
 #[derive(Serialize, Deserialize)]
 pub struct OutputsRequest {
@@ -20,9 +23,10 @@ pub struct OutputsRequest {
     pub with_files: bool,
 }
 
-pub(crate) fn read_outputs(request: &OutputsRequest) -> Call<OutputsResponse> {
+pub(crate) fn read_outputs(request: &OutputsRequest, is_minimal: bool) -> Call<OutputsResponse> {
     let body = postcard::to_vec(request).expect("serialization cannot fail");
-    Call::new(Method::POST, "/v1/between/outputs/read".to_owned(), body.into(), decode)
+    let query = if is_minimal { format!("?{MINIMAL_QUERY}") } else { String::new() };
+    Call::new(Method::POST, format!("/v1/between/outputs/read{query}"), body.into(), decode)
 }
 
 /// `copies` is an encoded [`Copies`](super::keeper::Copies).

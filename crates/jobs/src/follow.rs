@@ -61,6 +61,7 @@ impl Jobs {
             returned: vec![false; job.spec.count as usize],
             from: query.from,
             follows: query.follow,
+            is_minimal: false,
             next: VecDeque::new(),
             lost_tries: 0,
             freshness: Freshness::now(member),
@@ -107,6 +108,7 @@ pub struct Results {
     returned: Vec<bool>,
     from: u32,
     follows: bool,
+    is_minimal: bool,
     /// Tasks that have ended, but whose results were not returned yet.
     next: VecDeque<u32>,
     /// Number of retries so far for outputs that no node had.
@@ -115,12 +117,19 @@ pub struct Results {
 }
 
 impl Results {
+    /// Leaves the tasks' inputs, output and values out of the results. They still say whether the output is complete.
+    pub fn set_minimal(&mut self, is_minimal: bool) {
+        self.is_minimal = is_minimal;
+    }
+
     /// Returns the next batch of results, or `None` if there are no more.
     ///
     /// # Errors
     /// Fails if the job was removed, or without a quorum. The results are then incomplete.
     pub async fn next(&mut self) -> Result<Option<Vec<TaskResult>>, OperationError> {
-        let results = self.jobs.runner()?.results.clone();
+        let mut results = self.jobs.runner()?.results.clone();
+        results.set_minimal(self.is_minimal);
+
         let mut changes = self.freshness.member.consensus.changes();
         loop {
             // Read the state again for each batch: the client may be slow, and the state changes meanwhile.
@@ -145,7 +154,7 @@ impl Results {
                 self.next.drain(..tasks.len());
                 left.iter().rev().for_each(|task| self.next.push_front(*task));
                 returned.iter().for_each(|result| self.returned[result.task as usize] = true);
-                return Ok(Some(returned));
+                return Ok(Some(if self.is_minimal { returned.into_iter().map(minimal).collect() } else { returned }));
             }
             if !self.follows || job.ended.is_some() {
                 return Ok(None);
@@ -165,6 +174,10 @@ impl Results {
             }
         }
     }
+}
+
+fn minimal(result: TaskResult) -> TaskResult {
+    TaskResult { input: None, stdout: None, stdout_base64: None, stderr: None, stderr_base64: None, value: None, ..result }
 }
 
 /// Stream of a job's progress reports.

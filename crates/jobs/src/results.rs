@@ -55,6 +55,11 @@ impl Results {
         Self { reader: OutputReader::new(store, Arc::clone(&member)), member, tasks, awaited: Arc::default() }
     }
 
+    /// Makes this reader leave what the tasks have printed and evaluated on the other nodes.
+    pub(crate) fn set_minimal(&mut self, is_minimal: bool) {
+        self.reader.is_minimal = is_minimal;
+    }
+
     /// Returns the record of a task, with its files. `None` if no node that responds has it.
     pub async fn record(&self, state: &State, job: JobId, task: u32, output: Output) -> Option<Record> {
         self.find(state, job, &[(task, output)], true).await.records.remove(&task)

@@ -5,7 +5,7 @@ use api::wire::{ErrorAnswer, LogQuery, ResultsQuery, TaskAnswer, TaskLog, TaskRe
 use axum::Json;
 use axum::body::{Body, Bytes};
 use axum::extract::{Extension, State as Shared};
-use axum::http::header;
+use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -17,7 +17,8 @@ use super::extract::{PathText, PathTexts, QueryOf};
 
 /// Returns the results of a job, one JSON object per line
 ///
-/// Results are ordered by task; with `follow` they are sent as tasks finish, until all have finished.
+/// Results are ordered by task; with `follow` they are sent as tasks finish, until all have finished. With the header
+/// `Prefer: return=minimal`, they lack the tasks' inputs, output and values, but still say whether the output is complete.
 #[utoipa::path(
     get,
     path = "/v1/jobs/{id}/results",
@@ -33,9 +34,12 @@ pub(crate) async fn results(
     Extension(caller): Extension<Caller>,
     PathText(given): PathText,
     QueryOf(query): QueryOf<ResultsQuery>,
+    headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let permit = app.stream_slot(&caller)?;
-    let results = app.services().jobs.results(&caller, &given, query).await?;
+    let mut results = app.services().jobs.results(&caller, &given, query).await?;
+    results.set_minimal(headers.get("prefer").is_some_and(|preference| preference == "return=minimal"));
+
     let lines = stream::unfold(Some((results, permit)), |state| async move {
         let (mut results, permit) = state?;
         match results.next().await {

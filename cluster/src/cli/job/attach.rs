@@ -172,7 +172,7 @@ pub(super) async fn wait(job: &JobAnswer, quiet: bool, context: &Context) -> Res
             incomplete.record(header);
             Ok(())
         };
-        follower.results_so_far(value.job.tasks, check).await?;
+        follower.minimal().results_so_far(value.job.tasks, check).await?;
     }
     Ok(exit_code(&value, incomplete.report(false)))
 }

@@ -151,6 +151,8 @@ pub(super) struct Follower<'a> {
     timeouts: Timeouts,
     /// Number of finished tasks, according to the latest event.
     ended: AtomicU32,
+    /// Whether results are needed only for their [`ResultHeader`].
+    is_minimal: bool,
 }
 
 /// The fields of a result that the command line needs.
@@ -184,7 +186,12 @@ fn has_avx_hint<'de, D: Deserializer<'de>>(detail: D) -> Result<bool, D::Error> 
 
 impl<'a> Follower<'a> {
     pub(super) fn new(client: &'a Client, job: Uuid, timeouts: Timeouts) -> Self {
-        Self { client, job, timeouts, ended: AtomicU32::new(0) }
+        Self { client, job, timeouts, ended: AtomicU32::new(0), is_minimal: false }
+    }
+
+    /// Leaves the tasks' output on the nodes.
+    pub(super) fn minimal(self) -> Self {
+        Self { is_minimal: true, ..self }
     }
 
     /// Passes each result to `take` exactly once, in order of arrival, as the node sent it but without the newline.
@@ -248,11 +255,11 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Returns the result of a task that has finished.
+    /// Returns the result of a task that has finished, without its output.
     pub(super) async fn result_of(&self, task: u32) -> Result<ResultHeader, CliError> {
         let invalid = |why: String| CliError::from(JobError::InvalidResponse { job: self.job, why });
         let query = ResultsQuery { follow: false, from: task };
-        let mut pieces = self.open(self.client.job_results(&self.job.to_string(), query)).await?;
+        let mut pieces = self.open(self.client.minimal_job_results(&self.job.to_string(), query)).await?;
         let mut lines = Lines::default();
 
         while let Some(piece) = timeout(self.timeouts.silence, pieces.next()).await.map_err(|_| self.timeout_error())?? {
@@ -289,8 +296,14 @@ impl<'a> Follower<'a> {
                 None => Err(invalid(format!("a result of task {}, which does not exist", header.task))),
             }
         };
-        let mut pieces =
-            self.open(self.client.job_results(&self.job.to_string(), ResultsQuery { follow, from: first })).await?;
+
+        let id = self.job.to_string();
+        let query = ResultsQuery { follow, from: first };
+        let mut pieces = if self.is_minimal {
+            self.open(self.client.minimal_job_results(&id, query)).await?
+        } else {
+            self.open(self.client.job_results(&id, query)).await?
+        };
         retries.reset();
         let mut lines = Lines::default();
         loop {

@@ -56,6 +56,13 @@ fn exit_code_0_means_that_everything_was_done() {
         assert_eq!(said.code, Some(expected), "{line}: {said:?}");
     }
 
+    // `job wait` learns of the cut without the output.
+    let head = format!("GET /v1/jobs/{job}/results HTTP/1.1\r\nHost: x\r\nPrefer: return=minimal\r\nConnection: close\r\n\r\n");
+    let mut stream = crate::support::connect(&node.socket);
+    std::io::Write::write_all(&mut stream, head.as_bytes()).unwrap();
+    let minimal = std::io::read_to_string(stream).unwrap();
+    assert!(minimal.contains("\"cut_bytes\":") && minimal.len() < 4096, "{minimal:.4096}");
+
     let limited = run(node, "run warm -n 1 --output-limit 1KiB -- flood 2000");
     assert!(limited.code == Some(0) && limited.err.contains("were cut off"), "{limited:?}");
 

@@ -307,6 +307,15 @@ impl Client {
         self.open(&path(&["jobs", id, "results"]).query("follow", query.follow).query("from", query.from)).await
     }
 
+    /// Like [`Self::job_results`], but the node may leave out the tasks' inputs, output and values.
+    ///
+    /// # Errors
+    /// Fails if the job is not found.
+    pub async fn minimal_job_results(&self, id: &str, query: ResultsQuery) -> Result<BodyStream, ClientError> {
+        let results = path(&["jobs", id, "results"]).query("follow", query.follow).query("from", query.from);
+        self.open_request(self.request(Method::GET, &results).header("prefer", "return=minimal")).await
+    }
+
     /// Returns the state of one task.
     ///
     /// # Errors

@@ -61,6 +61,18 @@ pub struct OutputsResponse {
     pub is_cut: bool,
 }
 
+impl OutputsResponse {
+    /// Drops what the tasks have printed and evaluated, but not the count of the bytes that were cut off.
+    #[must_use]
+    pub fn without_output(mut self) -> Self {
+        for (_, record) in &mut self.records {
+            record.printed = Printed { cut_bytes: record.printed.cut_bytes, ..Printed::default() };
+            record.value = None;
+        }
+        self
+    }
+}
+
 /// A task's standard output and standard error, truncated to the task's output limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Printed {

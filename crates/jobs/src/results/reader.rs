@@ -34,12 +34,14 @@ pub struct OutputReader {
     member: Arc<Membership>,
     /// Nodes that did not respond, and when. They are skipped for [`UNRESPONSIVE_BACKOFF`].
     silent: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
+    /// Whether other nodes may leave out what the tasks have printed and evaluated.
+    pub(super) is_minimal: bool,
 }
 
 impl OutputReader {
     /// Creates a reader for which no node has failed to respond yet.
     pub fn new(store: Arc<Store>, member: Arc<Membership>) -> Self {
-        Self { store, member, silent: Arc::default() }
+        Self { store, member, silent: Arc::default(), is_minimal: false }
     }
 
     /// Reads the records of these attempts from a node, in order. Empty if the node does not respond.
@@ -53,7 +55,7 @@ impl OutputReader {
         if self.is_silent(node) {
             return nothing();
         }
-        let call = calls::read_outputs(&OutputsRequest { tries: tries.to_vec(), with_files });
+        let call = calls::read_outputs(&OutputsRequest { tries: tries.to_vec(), with_files }, self.is_minimal);
         match self.member.call(node, &call, if with_files { FILES_TIMEOUT } else { OUTPUTS_TIMEOUT }).await {
             Ok(response) => return response,
             Err(CallError::Cluster(error @ (ClusterError::NodeUnreachable { .. } | ClusterError::NoAnswer { .. }))) => {
