@@ -154,7 +154,7 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
 
 /// Paused machines are not in the default list, because scripts that kill what it has would delete them.
 async fn mention_paused(context: &Context) {
-    // A node without a cluster, or without a quorum, has no such list.
+    // A node without a quorum has no such list.
     let listed = tokio::time::timeout(PAUSED_TIMEOUT, context.client.list_paused()).await;
     if let Some(count @ 1..) = listed.ok().and_then(Result::ok).map(|answer| answer.value.machines.len()) {
         stderr_line!("paused machines: {count}; `farfork ls --paused` lists them");

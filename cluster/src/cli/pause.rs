@@ -20,7 +20,7 @@ use super::{Context, size};
 /// Pause a machine: stop it, save it on two nodes, and free its memory
 ///
 /// The machine is kept until it is resumed or removed, even if a node is lost or all nodes restart. `farfork ls
-/// --paused` lists paused machines. This needs a cluster; a single-node cluster is enough.
+/// --paused` lists paused machines.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  farfork pause a3d9e37c")]
 pub struct PauseArguments {

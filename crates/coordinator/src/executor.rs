@@ -13,7 +13,7 @@ use membership::peers::{Call, CallError};
 use membership::{ClusterError, Membership, OperationError};
 use node::{Host, NodeError, Service};
 use storage::files::{ConfirmRequest, fetch_image};
-use storage::saved::SavedMachine;
+use storage::saved::{ResumedMachine, SavedMachine};
 use types::{Digest, FullName, NodeId};
 
 /// Timeout for another node to read its whole copy.
@@ -117,9 +117,9 @@ impl Storage for ThisNode {
                 is_incomplete: false,
             };
 
-            // The image of a saved machine is not the catalog's until the log lists it.
+            // The image of a saved machine is not the catalog's until the log lists it. That of a resumed one outlasts its entry.
             let mut entries = service.images().entries()?;
-            entries.retain(|entry| !SavedMachine::owns(store, &entry.name));
+            entries.retain(|entry| !SavedMachine::owns(store, &entry.name) && !ResumedMachine::owns(store, &entry.name));
             Ok(entries.into_iter().map(image).chain(outputs.jobs().into_iter().map(job)).collect())
         })
     }

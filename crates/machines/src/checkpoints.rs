@@ -28,6 +28,7 @@ use uuid::Uuid;
 use crate::claims::claims_of;
 use crate::error::HistoryError;
 use crate::history::{Histories, history_in};
+use crate::standalone;
 
 const MESSAGE_BYTES_MAX: usize = 500;
 /// Interval at which a node notes the ends of its machines in their checkpoints, and the leader renews the kept ones.
@@ -209,8 +210,13 @@ impl Checkpoints {
     }
 
     /// Turns the image of a machine that was paused into a checkpoint, and returns that one's ID.
-    pub(crate) async fn keep_image(&self, record: Record, image: ImageId) -> Result<Uuid, OperationError> {
-        let event = history::event(EventKind::Checkpoint, record.id, None);
+    pub(crate) async fn keep_image(
+        &self,
+        record: Record,
+        image: ImageId,
+        message: Option<String>,
+    ) -> Result<Uuid, OperationError> {
+        let event = Event { message, ..history::event(EventKind::Checkpoint, record.id, None) };
         let id = event.id;
         let name = names::checkpoint(&record.tenant, id);
         let named = name.name.clone();
@@ -434,8 +440,11 @@ impl Checkpoints {
         };
         let (id, tenant, history, source) = match found {
             Ok((record, _)) => (record.id, record.tenant.clone(), history_in(&record), record.terms.template()),
-            Err(OperationError::Cluster(ClusterError::Paused(id))) => {
-                let record = record_of(&*entry(&state, id)?)?;
+            Err(OperationError::Cluster(ClusterError::Paused(id) | ClusterError::PausedAtStop(id))) => {
+                let record = match standalone::find(&self.local, id) {
+                    Some(saved) => saved.record,
+                    None => record_of(&*entry(&state, id)?)?,
+                };
                 (id, record.tenant.clone(), history_in(&record), record.terms.template())
             }
             Err(unknown @ OperationError::Node(NodeError::UnknownMachine { .. })) => {

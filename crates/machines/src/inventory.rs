@@ -180,9 +180,38 @@ impl Machines {
         let mut answer = match self.local.member().ok().filter(|_| !is_forwarded) {
             Some(member) if request.all => self.kill_all_everywhere(member, caller, request).await?,
             Some(member) => self.kill_everywhere(member, caller, request).await?,
+            None if self.local.member().is_err() && !request.all => self.kill_standalone(caller, request).await?,
             None => self.kill_here(caller, request).await?,
         };
         answer.failures.extend(unresolved.into_iter().map(|(given, error)| error.of(given)));
+        Ok(answer)
+    }
+
+    /// Kills running and paused machines outside a cluster.
+    async fn kill_standalone(&self, caller: &Caller, request: KillRequest) -> Result<KillAnswer, OperationError> {
+        let mut answer = KillAnswer { killed: Vec::new(), failures: Vec::new() };
+        let mut rest = Vec::new();
+        for given in request.ids {
+            let is_here = self.local.service().machines().id_of(&given, caller.tenant()).is_ok();
+            if !is_here
+                && let Some(id) = self.locator.find_paused(caller, &given).await?
+                && self.pauses.kill_if_paused(id).await?
+            {
+                answer.killed.push(id);
+            } else {
+                rest.push(given);
+            }
+        }
+
+        if answer.killed.is_empty() {
+            return self.kill_here(caller, KillRequest { ids: rest, all: false }).await;
+        }
+        for given in rest {
+            match self.kill_here(caller, KillRequest { ids: vec![given.clone()], all: false }).await {
+                Ok(here) => extend(&mut answer, here),
+                Err(error) => answer.failures.push(error.of(given)),
+            }
+        }
         Ok(answer)
     }
 

@@ -25,9 +25,11 @@ pub mod output;
 pub mod pause;
 pub mod programs;
 pub mod requests;
+mod resumed;
 pub mod rollbacks;
 pub mod saves;
 pub mod shutdown;
+mod standalone;
 
 use std::time::Duration;
 

@@ -36,6 +36,7 @@ use uuid::Uuid;
 use crate::broadcast::{MovesFrom, broadcast};
 use crate::error::HistoryError;
 use crate::names::Names;
+use crate::standalone;
 
 /// Timeout for a node to describe or list its machines.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -422,7 +423,14 @@ impl Locator {
     }
 
     async fn search_machine(&self, caller: &Caller, given: &str) -> Result<Option<NodeId>, OperationError> {
-        let Ok(member) = self.local.member() else { return Ok(None) };
+        let Ok(member) = self.local.member() else {
+            let is_unknown =
+                matches!(self.local.service().machines().id_of(given, caller.tenant()), Err(NodeError::UnknownMachine { .. }));
+            if is_unknown && let Some(id) = self.find_standalone(caller, given)? {
+                return Err(self.local.paused_error(id).into());
+            }
+            return Ok(None);
+        };
         let (looked_up, tenant) = (given.to_owned(), caller.tenant().cloned());
         let is_local = self.local.host().run_read_only(move |service| {
             Ok(!matches!(service.machines().id_of(&looked_up, tenant.as_ref()), Err(NodeError::UnknownMachine { .. })))
@@ -433,7 +441,7 @@ impl Locator {
         }
         match self.locate_or_paused(member, caller, given).await? {
             Location::Node(node) => Ok(Some(node)),
-            Location::Paused(id) => Err(ClusterError::Paused(id).into()),
+            Location::Paused(id) => Err(self.local.paused_error(id).into()),
             Location::Nowhere => Ok(None),
         }
     }
@@ -508,7 +516,7 @@ impl Locator {
     /// Returns the caller's machines that a stop has saved on this node, and that the log does not list yet.
     pub(crate) fn saved_here(&self, caller: &Caller) -> Vec<MachineId> {
         let saved = SavedMachine::unrecorded(&self.local).into_iter();
-        saved.filter(|saved| caller.sees(&saved.record.tenant)).map(|saved| saved.record.id).collect()
+        saved.filter(|saved| !saved.is_paused && caller.sees(&saved.record.tenant)).map(|saved| saved.record.id).collect()
     }
 
     /// Has all nodes forget that a machine has ended on them, since their record would hide it after its restore. Returns whether
@@ -584,7 +592,7 @@ impl Locator {
 
         let node = match self.search_machine(caller, given).await {
             // Its node has recorded it meanwhile.
-            Err(OperationError::Cluster(ClusterError::Paused(id))) => return Ok(id),
+            Err(OperationError::Cluster(ClusterError::Paused(id) | ClusterError::PausedAtStop(id))) => return Ok(id),
             found => found?,
         };
 
@@ -613,12 +621,25 @@ impl Locator {
         Ok(known.and_then(|machine| node::view::machine(&machine, None, |_| None).ended))
     }
 
+    /// Like [`Self::find_paused`], outside a cluster.
+    fn find_standalone(&self, caller: &Caller, given: &str) -> Result<Option<MachineId>, OperationError> {
+        let Ok(short) = ShortId::parse(given) else { return Ok(None) };
+        let mut found = standalone::list(&self.local);
+        found.retain(|saved| short.matches(saved.record.id.as_uuid()) && caller.sees(&saved.record.tenant));
+
+        if found.len() > 1 {
+            return Err(ClusterError::AmbiguousMachine { given: given.to_owned(), count: found.len() }.into());
+        }
+        Ok(found.first().map(|saved| saved.record.id))
+    }
+
     /// Finds a caller's paused machine by its ID or short ID. Without a quorum, uses the local replica.
     ///
     /// # Errors
     /// Fails if several machines match.
     pub(crate) async fn find_paused(&self, caller: &Caller, given: &str) -> Result<Option<MachineId>, OperationError> {
-        let (Ok(member), Ok(short)) = (self.local.member(), ShortId::parse(given)) else { return Ok(None) };
+        let Ok(member) = self.local.member() else { return self.find_standalone(caller, given) };
+        let Ok(short) = ShortId::parse(given) else { return Ok(None) };
         let state = member.read().await.unwrap_or_else(|_| member.consensus.stale());
         let found = paused_matching(&state, &short).filter(|(_, paused)| caller.sees(&paused.image.tenant));
         let ids: Vec<MachineId> = found.map(|(id, _)| *id).take(8).collect();

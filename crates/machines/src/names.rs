@@ -32,6 +32,8 @@ use tokio::time::{Instant, timeout_at};
 use types::{Digest, FullName, MachineId, Name, NodeId, Tenant};
 use uuid::Uuid;
 
+use crate::resumed::INTERRUPTED_MESSAGE;
+
 /// Timeout for the nodes to respond to a survey.
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Time after the first match in which other nodes can report a second one. A silent node delays a request by this much.
@@ -261,13 +263,14 @@ fn paused_named<'a>(state: &'a State, name: &'a FullName) -> impl Iterator<Item 
     records.filter(|record| record.name.as_ref() == Some(&name.name)).map(|record| record.id)
 }
 
-/// Returns the machine of this name that was running at the newest restored backup. Only its checkpoint is in the cluster.
+/// Returns the machine of this name that was running at the newest restored backup, or whose resume a crash has interrupted.
+/// Only its checkpoint is in the cluster.
 fn restored_named(state: &State, name: &FullName) -> Option<MachineId> {
     let label = format!("\"{NAME_LABEL}\":\"{}\"", name.name);
     let mut own = state.histories.checkpoints.values().filter(|checkpoint| checkpoint.tenant == name.tenant);
     let newest = own.rfind(|checkpoint| {
         let encoded = checkpoint.history.expose();
-        encoded.contains(&label) && encoded.contains(BACKUP_MESSAGE)
+        encoded.contains(&label) && (encoded.contains(BACKUP_MESSAGE) || encoded.contains(INTERRUPTED_MESSAGE))
     });
     newest?.machine
 }

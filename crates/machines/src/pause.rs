@@ -9,6 +9,8 @@
 //! machine stays stopped.
 //!
 //! The machines of a group take each step together, and each entry of the log is for all of them (decision 112).
+//!
+//! A node outside a cluster has no log, and keeps its paused machines as notes in its store.
 
 mod watches;
 
@@ -39,7 +41,7 @@ use parking_lot::Mutex;
 use storage::bucket::BucketTier;
 use storage::files::{StoredFiles, fetch_image};
 use storage::paused::{CANDIDATES_MAX, MachineStep, PausedImages, entry, group_of, record_of};
-use storage::saved::SavedMachine;
+use storage::saved::{ResumedMachine, SavedMachine};
 use storage::volumes::Volumes;
 use tenants::quotas::Quotas;
 use tokio::sync::Semaphore;
@@ -54,7 +56,8 @@ use crate::fork::{Forks, check_open};
 use crate::locator::{Found, Locator, runs};
 use crate::names::template_name;
 use crate::networks::Unit;
-use crate::{POLL_INTERVAL, batch};
+use crate::standalone::{self, Cause};
+use crate::{POLL_INTERVAL, batch, resumed};
 
 /// Time for which a resumed machine may run before the cluster confirms the resume. This is shorter than the time that any cluster
 /// takes to declare a node lost.
@@ -162,9 +165,14 @@ impl Pauses {
     /// Lists the caller's paused machines, oldest first.
     ///
     /// # Errors
-    /// Fails outside a cluster, or without a quorum.
+    /// Fails without a quorum.
     pub async fn paused(self: &Arc<Self>, caller: &Caller) -> Result<Vec<PausedMachine>, OperationError> {
-        let state = self.local.member()?.read().await?;
+        let Ok(member) = self.local.member() else {
+            let own = standalone::list(&self.local).into_iter().filter(|saved| caller.sees(&saved.record.tenant));
+            return Ok(own.map(|saved| view(&self.local, saved.record, Lifecycle::Paused, vec![self.local.id()])).collect());
+        };
+
+        let state = member.read().await?;
         let own: Vec<Arc<Paused>> = state.paused.values().filter(|paused| caller.sees(&paused.image.tenant)).cloned().collect();
         // A node also takes a machine for the last moment of its pause, and the log does not say which of the two it is.
         let takers: BTreeSet<NodeId> = own.iter().filter_map(|paused| state.taker(paused)).collect();
@@ -193,7 +201,15 @@ impl Pauses {
     /// [`ErrorCode::OutcomeUnknown`].
     pub async fn resume(self: &Arc<Self>, id: MachineId, request: &ResumeRequest) -> Result<Found, OperationError> {
         lifetime(request.lifetime_ms)?;
-        let (member, mut tried, mut failure) = (self.local.member()?, Vec::new(), None);
+        if self.local.member().is_err() && request.on.is_none() {
+            let this = Arc::clone(self);
+            let lifetime_ms = request.lifetime_ms;
+            return run_to_completion(async move { this.resume_standalone(id, lifetime_ms).await }).await;
+        }
+
+        let member = self.local.member()?;
+        let mut tried = Vec::new();
+        let mut failure = None;
         let search = RoomSearch::begin(member, ROOM_TIMEOUT);
         let began = node::now_ms();
         let may_have_waited = |code: &str| code == ErrorCode::NoPlace.as_str() || code == ErrorCode::QuotaExceeded.as_str();
@@ -264,6 +280,35 @@ impl Pauses {
         }
     }
 
+    async fn resume_standalone(&self, id: MachineId, lifetime_ms: Option<u64>) -> Result<Found, OperationError> {
+        let guard = self.local.lock_machine(id).await;
+        if let Some(mut saved) = standalone::find(&self.local, id) {
+            // The stop may be past its last attempt to save machines.
+            if self.local.is_stopping() {
+                return Err(ClusterError::PausedAtStop(id).into());
+            }
+            saved.record.terms.lifetime_ms = lifetime_ms.or(saved.record.terms.lifetime_ms);
+            standalone::resume(&self.local, &guard, saved).await?;
+        }
+
+        Ok(Found { record: self.local.machine(id)?.record(), node: Some(self.local.id()) })
+    }
+
+    /// Turns the state of a machine whose resume a crash of this node has interrupted into a checkpoint, if that is its latest.
+    pub(crate) async fn keep_interrupted(&self, interrupted: &ResumedMachine) -> Result<(), OperationError> {
+        let id = interrupted.record.id;
+        let state = self.local.member()?.read().await?;
+        let has_later_state = state.paused.contains_key(&id)
+            || SavedMachine::find(self.local.store(), id).is_some()
+            || checkpoints_of(&state, id).any(|saved| saved.view.id > interrupted.began);
+
+        if !has_later_state && !matches!(self.locator.find(id, None).await, Ok(Some(_))) {
+            let message = Some(resumed::INTERRUPTED_MESSAGE.to_owned());
+            self.watches.keep(interrupted.record.clone(), &interrupted.image, message).await?;
+        }
+        Ok(resumed::forget(&self.local, interrupted.clone()).await?)
+    }
+
     /// Sends a request about each machine to the node that watches its resume. A resume does not depend on them.
     async fn tell_watchers(self: &Arc<Self>, watchers: &[(MachineId, NodeId)], request: impl Fn(MachineId) -> MachineRequest) {
         let requests = watchers.iter().map(|(id, node)| self.request_any(*node, request(*id), WATCH_TIMEOUT));
@@ -311,6 +356,10 @@ impl Pauses {
     /// # Errors
     /// Fails if the removal is refused or not committed.
     pub(crate) async fn kill_if_paused(&self, id: MachineId) -> Result<bool, OperationError> {
+        if self.local.member().is_err() {
+            let guard = self.local.lock_machine(id).await;
+            return self.remove_standalone(&guard).await;
+        }
         let deadline = Instant::now() + TAKEN_TIMEOUT;
 
         loop {
@@ -346,12 +395,21 @@ impl Pauses {
         }
 
         if let Ok(record) = record_of(&paused) {
-            self.local.event_log().record(ClusterEvent {
-                reason: Some(Reason::Killed.code().to_owned()),
-                ..event("machine.ended", Lifecycle::Ended, &record)
-            });
+            self.record_removal(&record);
         }
         Ok(())
+    }
+
+    /// Removes a paused machine outside a cluster. Returns `false` if it is not paused.
+    async fn remove_standalone(&self, guard: &MachineGuard) -> Result<bool, OperationError> {
+        let Some(record) = standalone::remove(&self.local, guard).await? else { return Ok(false) };
+        self.record_removal(&record);
+        Ok(true)
+    }
+
+    fn record_removal(&self, record: &Record) {
+        let reason = Some(Reason::Killed.code().to_owned());
+        self.local.event_log().record(ClusterEvent { reason, ..event("machine.ended", Lifecycle::Ended, record) });
     }
 
     /// Pauses machines whose lifetime has expired, until the runtime shuts down.
@@ -378,12 +436,14 @@ impl Pauses {
         }
     }
 
-    /// Removes the paused machines whose time is up, while this node is the leader, until the runtime shuts down.
+    /// Removes the paused machines whose time is up, while this node is the leader or in no cluster, until the runtime shuts down.
     pub async fn remove_expired(self: Arc<Self>) {
-        let Ok(member) = self.local.member() else { return };
-
         loop {
             tokio::time::sleep(EXPIRY_INTERVAL).await;
+            let Ok(member) = self.local.member() else {
+                self.remove_expired_standalone().await;
+                continue;
+            };
             if member.consensus.leader() != Some(member.node()) {
                 continue;
             }
@@ -399,6 +459,22 @@ impl Pauses {
         }
     }
 
+    async fn remove_expired_standalone(&self) {
+        for saved in standalone::list(&self.local) {
+            if !is_past_its_time(&saved.record) {
+                continue;
+            }
+
+            // The machine may have run since it was listed.
+            let id = saved.record.id;
+            let guard = self.local.lock_machine(id).await;
+            let is_unchanged = standalone::find(&self.local, id).is_some_and(|current| current.key == saved.key);
+            if is_unchanged && let Err(error) = self.remove_standalone(&guard).await {
+                tracing::debug!(machine = %id, %error, "cannot remove a paused machine whose time is up; will retry");
+            }
+        }
+    }
+
     /// Pauses machines of one tenant on this node, all or none. `paused_with` marks them as a group. Returns the record and the
     /// holders of each that has not been killed meanwhile: at least one.
     async fn pause_here(
@@ -406,6 +482,11 @@ impl Pauses {
         guards: &[MachineGuard],
         paused_with: Option<Uuid>,
     ) -> Result<Vec<(Record, Vec<NodeId>)>, OperationError> {
+        // Groups exist only in clusters.
+        if let ([guard], Err(_)) = (guards, self.local.member()) {
+            return Ok(vec![(self.pause_standalone(guard).await?, vec![self.local.id()])]);
+        }
+
         let state = self.local.member()?.read().await?;
         self.check_pausable(guards).await?;
         let mut transitions = Vec::new();
@@ -437,6 +518,21 @@ impl Pauses {
 
         transitions.into_iter().for_each(Transition::finish);
         self.leave_paused(guards, stopped).await
+    }
+
+    async fn pause_standalone(&self, guard: &MachineGuard) -> Result<Record, OperationError> {
+        let id = guard.id();
+        self.check_pausable(std::slice::from_ref(guard)).await?;
+        let until_unix_ms = paused_until(&self.local.machine(id)?);
+
+        let Some(record) = standalone::save(&self.local, guard, Cause::Pause { until_unix_ms }).await? else {
+            let detail = "killed while being paused".to_owned();
+            return Err(NodeError::Ended { id: id.to_string(), reason: Reason::Killed, detail }.into());
+        };
+
+        self.local.event_log().record(event("machine.paused", Lifecycle::Paused, &record));
+        tracing::info!(machine = %id, "paused");
+        Ok(record)
     }
 
     async fn check_pausable(&self, guards: &[MachineGuard]) -> Result<(), OperationError> {
@@ -570,6 +666,10 @@ impl Pauses {
 
         let steps = machines.iter().map(|machine| machine.step(PauseStep::Take)).collect();
         self.paused.commit_steps(steps).await?;
+        for machine in &machines {
+            self.keep_unless_watched(&machine.paused).await;
+        }
+
         let started = self.start(&machines, settings).await;
         for machine in &machines {
             self.paused.unload(&machine.paused.image).await;
@@ -595,6 +695,20 @@ impl Pauses {
         }
         outcome?;
         Ok(self.local.machine(id)?.record())
+    }
+
+    /// Keeps the state of a machine beyond its resume, unless another node with a copy watches that. A watch ends with its
+    /// machine's resume, which is before the end of the node's start.
+    async fn keep_unless_watched(&self, paused: &Paused) {
+        let own = self.local.id();
+        let has_other_holder = holders_of(&self.local.stale_state(), paused, own, &[]).iter().any(|holder| *holder != own);
+
+        if (self.local.is_resuming() || !has_other_holder)
+            && let Ok(record) = record_of(paused)
+        {
+            let kept = ResumedMachine { image: paused.image.clone(), record, began: Uuid::now_v7() };
+            resumed::keep_until_answered(&self.local, kept).await;
+        }
     }
 
     /// Loads and starts machines that this node has taken.
@@ -837,8 +951,11 @@ fn paused_until(machine: &Machine) -> Option<u64> {
 
 fn has_expired(paused: &Paused) -> bool {
     // Only the records that contain the label are parsed.
-    paused.record.expose().contains(KEEP_PAUSED_LABEL)
-        && record_of(paused).is_ok_and(|record| record.paused_until_unix_ms.is_some_and(|until| until <= node::now_ms()))
+    paused.record.expose().contains(KEEP_PAUSED_LABEL) && record_of(paused).is_ok_and(|record| is_past_its_time(&record))
+}
+
+fn is_past_its_time(record: &Record) -> bool {
+    record.paused_until_unix_ms.is_some_and(|until| until <= node::now_ms())
 }
 
 fn add_step(machine: &Stopped) -> MachineStep {

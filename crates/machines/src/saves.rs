@@ -118,7 +118,8 @@ impl Saves {
         record.console = console;
         self.volumes.local_volumes()?.note_written(&mut record).await?;
         let authority = member.authority_digest();
-        let mut saved = SavedMachine { authority, node: member.node(), image, record, was_moving, key: Uuid::now_v7() };
+        let mut saved =
+            SavedMachine { authority, node: member.node(), image, record, was_moving, is_paused: false, key: Uuid::now_v7() };
         saved.record.saved_bytes = self.local.store().entry(&saved.file()).map(|entry| entry.data_bytes);
 
         let writing = self.local.run_unlimited(move |service| match saved.write(service.images().store()) {
@@ -156,7 +157,9 @@ impl Saves {
 
         // This precedes the entry, since the process may exit at any step.
         let digest = saved.image.digest;
-        update_preserved(member, move |preserved| _ = preserved.insert(id, digest)).await;
+        if !saved.is_paused {
+            update_preserved(member, move |preserved| _ = preserved.insert(id, digest)).await;
+        }
         let recorded = RecordedMachine { saved: saved.clone(), at: state.time, recovered_by: state.recovered_by };
         if let Err(error) = self.local.host().work(move |service| recorded.write(service.images().store())).await {
             tracing::warn!(machine = %id, %error, "cannot keep a paused machine's record for a recovery");
@@ -186,7 +189,7 @@ impl Saves {
 
         // A repair or a rejoin loses the list of the machines to resume.
         if state.paused.get(&id).is_some_and(|paused| paused.image == saved.image) {
-            if saved.node != member.node() {
+            if saved.node != member.node() && !saved.is_paused {
                 update_preserved(member, move |preserved| _ = preserved.insert(id, digest)).await;
             }
             return Ok(());

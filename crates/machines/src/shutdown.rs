@@ -10,8 +10,6 @@
 //!
 //! A group moves as a whole. If it cannot, each of its machines is saved, also if another cannot be, and they resume together.
 
-mod standalone;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::DropGuard;
 use std::sync::Arc;
@@ -23,6 +21,7 @@ use control::State;
 use control::catalog::plan::awaited_copies;
 use control::state::{Life, Node, Task};
 use futures_util::{StreamExt, stream};
+use membership::background::supervise;
 use membership::capacity::Phase;
 use membership::directory::StopReport;
 use membership::{LocalNode, Membership, OperationError};
@@ -31,7 +30,7 @@ use node::service::volumes::HeldVolumes;
 use node::{MachineGuard, Service};
 use parking_lot::Mutex;
 use storage::paused::record_of;
-use storage::saved::{RecordedMachine, SavedMachine};
+use storage::saved::{RecordedMachine, ResumedMachine, SavedMachine};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use types::Backoff;
@@ -43,7 +42,7 @@ use crate::moves::Moves;
 use crate::networks::Unit;
 use crate::pause::Pauses;
 use crate::saves::{PRESERVED, Preserved, Saves, update_preserved};
-use crate::{POLL_INTERVAL, batch};
+use crate::{POLL_INTERVAL, batch, resumed, standalone};
 
 /// Number of machines that are moved, paused or resumed at once, for two cores.
 const CONCURRENCY: usize = 4;
@@ -108,6 +107,7 @@ impl Shutdown {
     /// Refuses new machines from now on, and moves or saves the running ones within `timeout`. Returns those for which both have
     /// failed; they keep running.
     pub async fn preserve_machines(&self, timeout: Duration, destination: Destination) -> Vec<MachineId> {
+        self.local.begin_stop();
         let Ok(member) = self.local.member() else { return self.preserve_standalone(timeout).await };
 
         member.capacity.set_phase(Phase::Preserving);
@@ -160,8 +160,14 @@ impl Shutdown {
     }
 
     async fn preserve_standalone(&self, timeout: Duration) -> Vec<MachineId> {
-        // Requests are still served, so machines may start meanwhile.
         let deadline = Instant::now() + timeout;
+
+        // This waits for the resumes in progress. Later ones are refused.
+        for saved in SavedMachine::unrecorded(&self.local) {
+            drop(timeout_at(deadline, self.local.lock_machine(saved.record.id)).await);
+        }
+
+        // Requests are still served, so machines may start meanwhile.
         for _ in 0..PRESERVE_ATTEMPTS {
             standalone::save_all(&self.local, self.machines_to_preserve(), deadline.saturating_duration_since(Instant::now()))
                 .await;
@@ -174,11 +180,19 @@ impl Shutdown {
         lost
     }
 
-    /// Resumes the machines that a node outside a cluster has saved. Call this before requests are served.
+    /// Outside a cluster, resumes the machines that the last stop has saved, and starts to pause those whose lifetime expires. Call
+    /// this before requests are served.
     pub async fn resume_standalone(&self) {
         if self.local.member().is_err() {
             standalone::resume_all(&self.local).await;
+            supervise("expired machines", &self.pauses, Pauses::pause_expired);
+            supervise("expired pauses", &self.pauses, Pauses::remove_expired);
         }
+    }
+
+    /// Removes the saved states that recent resumes have kept in case of a crash. Call this once no request is served any more.
+    pub async fn forget_resumed(&self) {
+        resumed::forget_answered(&self.local).await;
     }
 
     /// Lets tasks finish, and waits until the nodes that stay have this node's data.
@@ -456,7 +470,12 @@ impl Shutdown {
     pub async fn resume_preserved(self: Arc<Self>) {
         let Ok(member) = self.local.member() else { return };
         let _resuming = DropGuard::new((), |()| self.local.finish_resuming());
+        let interrupted = ResumedMachine::all(self.local.store());
         self.send_report(member).await;
+
+        for machine in interrupted {
+            self.keep_interrupted(member, &machine).await;
+        }
 
         for (id, file) in SavedMachine::corrupt(self.local.store()) {
             wait_for_registration(member).await;
@@ -523,6 +542,21 @@ impl Shutdown {
                 self.local.finish_resuming();
             }
             sleep(delay).await;
+        }
+    }
+
+    /// Keeps the state of a machine whose resume a crash has interrupted. Retries for as long as the log fails.
+    async fn keep_interrupted(&self, member: &Membership, machine: &ResumedMachine) {
+        loop {
+            wait_for_registration(member).await;
+            let Err(error) = Box::pin(self.pauses.keep_interrupted(machine)).await else { return };
+
+            if !matches!(error.api_code(), ErrorCode::NoQuorum | ErrorCode::OutcomeUnknown | ErrorCode::NoAnswer) {
+                let id = machine.record.id;
+                tracing::error!(machine = %id, %error, "cannot keep a machine whose resume was interrupted; will retry at the next start");
+                return;
+            }
+            sleep(RESUME_DELAY_MIN).await;
         }
     }
 

@@ -50,6 +50,8 @@ pub enum ClusterError {
     LocalImage { machine: String, node: String },
     #[error("machine {0} is paused")]
     Paused(MachineId),
+    #[error("machine {0} is paused, and the node is stopping")]
+    PausedAtStop(MachineId),
     #[error("no node that is up has a copy of paused machine {0}")]
     NoCopy(MachineId),
     #[error("the latest data of volume {name} is on node {node}, which does not supply it: {detail}")]
@@ -89,7 +91,7 @@ impl ClusterError {
             Self::NoAnswer { .. } => ErrorCode::NoAnswer,
             Self::AmbiguousMachine { .. } => ErrorCode::AmbiguousId,
             Self::MachineLost { .. } => ErrorCode::UnknownMachine,
-            Self::Paused(_) => ErrorCode::NotReady,
+            Self::Paused(_) | Self::PausedAtStop(_) => ErrorCode::NotReady,
             Self::NoCopy(_) => ErrorCode::NoPlace,
             Self::LastVote(_) => ErrorCode::Refused,
             Self::NameTaken(_) | Self::NameTakenByLostTemplate(_) => ErrorCode::NameTaken,
@@ -119,12 +121,18 @@ impl ClusterError {
             }
             Self::AmbiguousMachine { .. } => "give more digits from the end of the ID",
             Self::MachineUnreachable { .. } => "retry when that node responds again; `farfork node ls` shows its state",
-            Self::MachineUnrecorded { .. } => "it resumes once that node reaches a quorum; `farfork node ls` shows the nodes",
+            Self::MachineUnrecorded { .. } => {
+                "it resumes once that node reaches a quorum; `farfork node ls` shows the nodes, and `farfork up` starts a \
+                 local cluster"
+            }
             Self::MachineLost { .. } => {
                 "if its node has saved it in a stop, it resumes when that node is back; if it has a checkpoint, `farfork rollback` \
                  restores it; otherwise fork a new one"
             }
             Self::Paused(_) => "resume the machine with `farfork resume`",
+            Self::PausedAtStop(_) => {
+                "start the node again, for a local cluster with `farfork up`; that resumes the machines which the stop has saved"
+            }
             Self::NoCopy(_) => "start one of the nodes that have a copy (farfork ls --paused)",
             Self::VolumeUnavailable { .. } => {
                 "start that node; if it is permanently gone, revoke it, and the volume returns to its last copy on another node"

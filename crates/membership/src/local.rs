@@ -26,6 +26,7 @@ pub struct LocalNode {
     host: Arc<Host>,
     member: OnceLock<Arc<Membership>>,
     has_resumed: AtomicBool,
+    is_stopping: AtomicBool,
 }
 
 impl LocalNode {
@@ -38,7 +39,14 @@ impl LocalNode {
     /// Creates a node that is in no cluster yet.
     #[must_use]
     pub fn new(id: NodeId, version: &'static str, host: Arc<Host>) -> Self {
-        Self { id, version, host, member: OnceLock::new(), has_resumed: AtomicBool::new(false) }
+        Self {
+            id,
+            version,
+            host,
+            member: OnceLock::new(),
+            has_resumed: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
+        }
     }
 
     /// Returns the ID of this node.
@@ -56,6 +64,23 @@ impl LocalNode {
     /// Notes that the saved machines run, apart from those that keep failing.
     pub fn finish_resuming(&self) {
         self.has_resumed.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether the node has begun to preserve its machines for a stop.
+    #[must_use]
+    pub fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::Relaxed)
+    }
+
+    /// Records that the node preserves its machines for a stop.
+    pub fn begin_stop(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the error for a request that needs a paused machine to run.
+    #[must_use]
+    pub fn paused_error(&self, id: MachineId) -> ClusterError {
+        if self.is_stopping() { ClusterError::PausedAtStop(id) } else { ClusterError::Paused(id) }
     }
 
     /// Returns the version of the program.

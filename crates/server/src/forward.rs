@@ -68,7 +68,9 @@ pub(crate) async fn to_machines_node(Shared(app): Shared<App>, mut request: Requ
 
     let node = match app.services().locator.node_of_machine(&caller, &machine).await {
         // Any node kills a paused machine.
-        Err(OperationError::Cluster(ClusterError::Paused(id))) if request.method() == Method::DELETE => {
+        Err(OperationError::Cluster(ClusterError::Paused(id) | ClusterError::PausedAtStop(id)))
+            if request.method() == Method::DELETE =>
+        {
             request.extensions_mut().insert(FoundPaused(id));
             None
         }

@@ -14,7 +14,7 @@ use super::extract::{JsonBody, PathText};
 
 /// Pauses a machine: stops it, saves it on two nodes, and frees its memory
 ///
-/// Requires a cluster, which may have a single node. A paused machine is kept until it is resumed, or killed by its ID.
+/// A paused machine is kept until it is resumed, or killed by its ID.
 #[utoipa::path(
     post,
     path = "/v1/machines/{id}/pause",

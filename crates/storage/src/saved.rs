@@ -16,6 +16,7 @@ use uuid::Uuid;
 
 const KIND: &str = "saved-machine-1";
 const RECORDED_KIND: &str = "recorded-machine-1";
+const RESUMED_KIND: &str = "resumed-machine-1";
 
 /// Everything that is needed to record a saved machine as paused.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -30,6 +31,9 @@ pub struct SavedMachine {
     pub record: Record,
     /// Whether the machine was in a move whose outcome was unknown.
     pub was_moving: bool,
+    /// Whether the machine was paused outside a cluster, rather than saved by a stop. A start does not resume it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_paused: bool,
     /// Idempotency key of the log entry that records the machine.
     pub key: Uuid,
 }
@@ -141,5 +145,54 @@ impl RecordedMachine {
     /// If the store cannot be written.
     pub fn remove(store: &Store, id: MachineId, image: Digest) -> Result<(), NodeError> {
         Ok(store.notes().remove(RECORDED_KIND, format!("{id}.{image}"))?)
+    }
+}
+
+/// A machine that this node resumes, and whose requester may not have heard of that yet. The note keeps the machine's image.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ResumedMachine {
+    /// The image that the machine is resumed from.
+    pub image: ImageKey,
+    /// The machine's settings and history in that image.
+    pub record: Record,
+    /// A time-ordered ID from the beginning of the resume.
+    pub began: Uuid,
+}
+
+impl ResumedMachine {
+    /// Lists the resumed machines, the latest resume first.
+    #[must_use]
+    pub fn all(store: &Store) -> Vec<Self> {
+        let mut all: Vec<Self> = store.notes().all(RESUMED_KIND);
+        all.sort_by_key(|resumed| std::cmp::Reverse(resumed.began));
+        all
+    }
+
+    /// Returns whether a name in the store is the image of a resumed machine.
+    #[must_use]
+    pub fn owns(store: &Store, name: &FullName) -> bool {
+        names::paused_machine(&name.name).is_some() && store.notes().contains(RESUMED_KIND, &name.name)
+    }
+
+    /// Returns the name of the machine's image in the store.
+    #[must_use]
+    pub fn file(&self) -> FullName {
+        names::paused(self.record.id, &self.image)
+    }
+
+    /// Writes the note durably. Blocks on the disk.
+    ///
+    /// # Errors
+    /// If the store cannot be written.
+    pub fn write(&self, store: &Store) -> Result<(), NodeError> {
+        Ok(store.notes().put(RESUMED_KIND, self.file().name, self)?)
+    }
+
+    /// Removes the note. Blocks on the disk.
+    ///
+    /// # Errors
+    /// If the store cannot be written.
+    pub fn remove(&self, store: &Store) -> Result<(), NodeError> {
+        Ok(store.notes().remove(RESUMED_KIND, self.file().name)?)
     }
 }

@@ -22,7 +22,6 @@ use rmcp::service::{RequestContext, serve_directly};
 use rmcp::{ErrorData, RoleServer, ServerHandler};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::OnceCell;
 use tokio::sync::mpsc;
 use tokio::task::LocalSet;
 use tokio_util::task::TaskTracker;
@@ -53,7 +52,7 @@ Examples:
   farfork mcp
   farfork --context agent mcp --lifetime 10m --network")]
 pub struct Arguments {
-    /// Time after which the machines that the agent forks are paused. A node outside a cluster cannot pause, and kills them
+    /// Time after which the machines that the agent forks are paused
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = size::long_duration)]
     lifetime: Duration,
     /// Time for which such a machine stays paused, and can be resumed, before it is removed
@@ -70,7 +69,7 @@ pub struct Arguments {
 
 pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<ExitCode, CliError> {
     let context = Context { client: context.client.clone(), output: context.output };
-    let server = Server { arguments: arguments.clone(), context, is_standalone: OnceCell::new(), calls: TaskTracker::new() };
+    let server = Server { arguments: arguments.clone(), context, calls: TaskTracker::new() };
     LocalSet::new().run_until(serve(server)).await
 }
 
@@ -105,7 +104,6 @@ async fn serve(server: Server) -> Result<ExitCode, CliError> {
 struct Server {
     arguments: Arguments,
     context: Context,
-    is_standalone: OnceCell<bool>,
     /// The tool calls in progress.
     calls: TaskTracker,
 }
@@ -150,7 +148,7 @@ impl ServerHandler for Server {
 
         let _in_progress = self.calls.token();
         let call = Call { cancellation: request.ct.clone(), ..Call::default() };
-        let tools = Tools { arguments: &self.arguments, context: &self.context, is_standalone: &self.is_standalone };
+        let tools = Tools { arguments: &self.arguments, context: &self.context };
         let outcome = with_progress(&request, &call, tools.call(&call, name, params.arguments.unwrap_or_default())).await;
 
         if call.cancellation.is_cancelled() {

@@ -7,7 +7,6 @@ use agent::client::files::{file_request, in_working_directory, is_relative, vari
 use agent::client::old_agents::keeping_owner;
 use agent::protocol::{FromAgent, ToAgent};
 use agent::sandbox::{DEFAULT_USER, FileOperation, VARIABLES};
-use api::ErrorCode;
 use api::client::Parsed;
 use api::rules::KEEP_PAUSED_LABEL;
 use api::wire::AtEnd;
@@ -18,7 +17,6 @@ use api::wire::{
 };
 use futures_util::StreamExt;
 use serde_json::{Map, Value, json};
-use tokio::sync::OnceCell;
 use types::MachineId;
 use types::time::milliseconds;
 
@@ -44,8 +42,6 @@ const RESULTS_TIMEOUT: Duration = Duration::from_secs(50);
 pub(super) struct Tools<'a> {
     pub(super) arguments: &'a Arguments,
     pub(super) context: &'a Context,
-    /// Whether the node is in no cluster, and so cannot pause.
-    pub(super) is_standalone: &'a OnceCell<bool>,
 }
 
 impl Tools<'_> {
@@ -90,7 +86,7 @@ impl Tools<'_> {
 
                 let cpu_millis =
                     cpu_limit.map(|cpus| limits::cpus(&cpus.to_string())).transpose().map_err(invalid_arguments)?;
-                let defaults = self.terms().await;
+                let defaults = self.terms();
                 let mut terms = Terms {
                     labels: labels.into_iter().chain(defaults.labels.clone()).collect(),
                     egress: Egress::of_lists(allow, deny),
@@ -256,17 +252,10 @@ impl Tools<'_> {
     }
 
     /// Returns the lifetime of the agent's machines, and what happens at its end.
-    async fn terms(&self) -> Terms {
-        let mut terms = Terms { lifetime_ms: Some(milliseconds(self.arguments.lifetime)), ..Terms::default() };
-
-        let is_standalone = async || {
-            let paused = self.context.client.list_paused().await;
-            paused.is_err_and(|error| error.body().is_one_of(&[ErrorCode::NoCluster]))
-        };
-        if !*self.is_standalone.get_or_init(is_standalone).await {
-            terms.at_end = AtEnd::Pause;
-            terms.labels.insert(KEEP_PAUSED_LABEL.to_owned(), self.arguments.keep_paused.as_secs().to_string());
-        }
+    fn terms(&self) -> Terms {
+        let lifetime_ms = Some(milliseconds(self.arguments.lifetime));
+        let mut terms = Terms { lifetime_ms, at_end: AtEnd::Pause, ..Terms::default() };
+        terms.labels.insert(KEEP_PAUSED_LABEL.to_owned(), self.arguments.keep_paused.as_secs().to_string());
         terms
     }
 
@@ -315,8 +304,7 @@ impl Tools<'_> {
             true => Vec::new(),
             false => variables(&mut connect(machine, self.context).await?).await?,
         };
-        let request =
-            BranchRequest { network: self.arguments.network, name, terms: self.terms().await, ..BranchRequest::of(count) };
+        let request = BranchRequest { network: self.arguments.network, name, terms: self.terms(), ..BranchRequest::of(count) };
         let client = &self.context.client;
         let forked = client.branch(machine, &request).await?.value;
         let finishing = async {
@@ -366,8 +354,7 @@ impl Tools<'_> {
                 ids.push(other.id.to_string());
             }
         }
-        // A node without a cluster has no paused machines, and refuses to list them.
-        let paused = client.list_paused().await.map(|answer| answer.value.machines).unwrap_or_default();
+        let paused = client.list_paused().await?.value.machines;
         for other in paused.iter().filter(|other| Some(other.id) != kept.parent && other.id != kept.id) {
             if branch.is_some() && branch_of(other.id).await == branch {
                 ids.push(other.id.to_string());

@@ -1,6 +1,7 @@
 //! Nodes that stop with `--on-stop preserve`, and lookups of machines while a node is silent.
 
 use std::io::{Read, Write};
+use std::path::{Path, PathBuf};
 
 use rustix::process::Signal;
 
@@ -233,10 +234,81 @@ fn real_node_outside_a_cluster_keeps_its_machines_by_default_or_reports_them() {
     }
 
     assert_eq!(linux::sh(&node, "work", "cat /tmp/note"), "one\ntwo");
-    assert!(crate::stored::Stored::of(node.path()).names().iter().all(|name| !name.starts_with("paused.")));
+    eventually("the saved state is deleted", || !has_saved_state(&node));
     let (code, log, _) = stop(node);
     assert_eq!(code, Some(5), "the store has no room");
     assert!(log.lines().any(|line| line.contains("killing a machine") && line.contains(&id)), "{log}");
+}
+
+fn has_saved_state(node: &Node) -> bool {
+    crate::stored::Stored::of(node.path()).names().iter().any(|name| name.starts_with("paused."))
+}
+
+fn fork_probe(node: &Node, name: &str, more: &[&str]) -> String {
+    ids(&node.json(&[&["fork", "--guest", "probe", "--ram", "16MiB", "--name", name], more].concat())["children"]).remove(0)
+}
+
+fn paused_ids(node: &Node) -> Vec<String> {
+    ids(&node.json(&["ls", "--paused"])["machines"])
+}
+
+/// Returns the files of the notes that keep the saved states of resumed machines.
+fn resume_notes(directory: &Path) -> Vec<PathBuf> {
+    let files = std::fs::read_dir(directory.join("data/store/NOTES")).unwrap().map(|entry| entry.unwrap().path());
+    files.filter(|file| file.file_name().unwrap().to_str().unwrap().starts_with("resumed-machine")).collect()
+}
+
+/// Resumes a machine, and stops its node's process at once. Returns whether the node still keeps the machine's saved state. It
+/// may not on a busy host, and then runs on.
+fn resume_and_freeze(node: &Node, id: &str) -> bool {
+    assert_eq!(node.http("POST", &format!("/v1/paused/{id}/resume"), b"{}").status, 200);
+    node.signal(Signal::STOP);
+
+    let is_kept = !resume_notes(node.path()).is_empty();
+    if !is_kept {
+        node.signal(Signal::CONT);
+    }
+    is_kept
+}
+
+#[test]
+fn real_node_outside_a_cluster_pauses_machines_and_keeps_them_through_a_crash() {
+    let node = Node::start_in(tempfile::tempdir().unwrap(), &[]);
+    let work = fork_probe(&node, "work", &[]);
+    let expiring = fork_probe(&node, "expiring", &["--lifetime", "1s", "--at-end", "pause"]);
+    eventually("the lifetime has expired", || paused_ids(&node) == [expiring.as_str()]);
+    assert!(node.cli(&["exec", "expiring", "--", "true"]).err.contains("`farfork resume`"));
+    assert_eq!(node.json(&["log", "expiring"])["id"], expiring.as_str());
+
+    eventually("the node is frozen before it lets go of the saved state", || {
+        node.json(&["pause", "work"]);
+        resume_and_freeze(&node, &work)
+    });
+    let node = Node::start_in(node.crash(), &[]);
+    assert_eq!(paused_ids(&node), [work.as_str(), expiring.as_str()]);
+
+    node.json(&["resume", "work"]);
+    node.json(&["rm", "expiring"]);
+    assert_eq!(node.machines(), [work.as_str()]);
+    eventually("the saved states are deleted", || !has_saved_state(&node));
+}
+
+#[test]
+fn real_single_node_that_crashes_during_a_resume_keeps_a_checkpoint() {
+    let mut cluster = Cluster::new("lonecrash", 1, 1);
+    let work = fork_probe(cluster.node(0), "work", &[]);
+    eventually("the node is frozen before it lets go of the saved state", || {
+        cluster.node(0).json(&["pause", "work"]);
+        resume_and_freeze(cluster.node(0), &work)
+    });
+
+    cluster.crash(0);
+    cluster.start(0);
+    cluster.wait_for_nodes(1, 1);
+    let node = cluster.node(0);
+    eventually("the machine is restored", || node.cli(&["rollback", "work"]).code == Some(0));
+    assert_eq!(node.machines(), [work.as_str()]);
+    eventually("the saved state is deleted", || !has_saved_state(node));
 }
 
 #[test]

@@ -96,7 +96,7 @@ pub enum AtEnd {
     /// Kill the machine.
     #[default]
     Kill,
-    /// Pause the machine; needs a cluster.
+    /// Pause the machine.
     Pause,
 }
 

@@ -245,7 +245,6 @@ impl Forks {
                     Some(Box::pin(member.reserve_or_request(request, || host.service().machines().taken())).await?)
                 }
             },
-            Err(alone) if spec.settings.is_paused_at_end() => return Err(alone.into()),
             Err(_) => None,
         };
         Ok(host.run_mutating(move |service| Ok(fork_answer(service, service.fork(&spec)?))).await?)

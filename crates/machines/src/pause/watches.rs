@@ -10,9 +10,10 @@ use std::sync::Arc;
 
 use catalog::Scope;
 use control::State;
-use control::state::{Life, Paused};
+use control::state::{ImageKey, Life, Paused};
 use membership::peers::TRANSFER_TIMEOUT;
 use membership::{LocalNode, OperationError};
+use node::settings::Record;
 use parking_lot::Mutex;
 use storage::files::StoredFiles;
 use storage::paused::{PausedImages, entry, record_of};
@@ -59,7 +60,7 @@ impl Watches {
                 () = tokio::time::sleep(TRANSFER_TIMEOUT) => false,
             };
 
-            if is_lost && let Err(error) = Box::pin(this.keep(id, &paused)).await {
+            if is_lost && let Err(error) = Box::pin(this.keep_paused(&paused)).await {
                 tracing::error!(machine = %id, %error, "cannot keep the state of a machine whose resume has failed");
             }
         });
@@ -92,11 +93,16 @@ impl Watches {
         }
     }
 
-    async fn keep(&self, id: MachineId, paused: &Paused) -> Result<(), OperationError> {
-        let record = record_of(paused)?;
-        let image = self.paused.load(id, &paused.image).await?;
-        let kept = self.checkpoints.keep_image(record, image).await;
-        self.paused.unload(&paused.image).await;
+    async fn keep_paused(&self, paused: &Paused) -> Result<(), OperationError> {
+        self.keep(record_of(paused)?, &paused.image, None).await
+    }
+
+    /// Turns this node's copy of a machine that was paused into a checkpoint.
+    pub(super) async fn keep(&self, record: Record, key: &ImageKey, message: Option<String>) -> Result<(), OperationError> {
+        let id = record.id;
+        let image = self.paused.load(id, key).await?;
+        let kept = self.checkpoints.keep_image(record, image, message).await;
+        self.paused.unload(key).await;
 
         tracing::warn!(machine = %id, checkpoint = %kept?, "the node that has resumed a machine has failed; its state is kept");
         Ok(())

@@ -141,6 +141,7 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
             }
         };
         let served = serve(socket, https, app, access, stopping).await;
+        services.shutdown.forget_resumed().await;
         services.metering.copy_before_exit().await;
         peers.stop().await;
         served.map(|()| lost).map_err(StartError::Runtime)

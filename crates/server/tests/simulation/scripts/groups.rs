@@ -57,9 +57,17 @@ pub(super) async fn stay_together(world: &Arc<World>, host: usize) -> Outcome {
         commit(world, Command::Cordon { node, is_cordoned: true }).await?;
     }
     write(world, ids[2]).await?;
-    let stop = |process: Arc<Process>| async move {
+    let stop = move |process: Arc<Process>| async move {
         let lost = process.services.shutdown.preserve_machines(STOP_TIMEOUT, machines::shutdown::Destination::Anywhere).await;
-        if lost.is_empty() { Ok(()) } else { Err(format!("the stop has lost {lost:?}")) }
+        if !lost.is_empty() {
+            return Err(format!("the stop has lost {lost:?}"));
+        }
+
+        // A resume cannot succeed now, so the error must not advise one.
+        match process.services.locator.node_of_machine(&admin(), &ids[0].to_string()).await {
+            Err(error) if error.remedy().contains("`farfork up`") => Ok(()),
+            other => Err(format!("a request during the stop gets {other:?}")),
+        }
     };
     world.process(home).run(stop).await?;
     world.process(home).crash();
