@@ -155,7 +155,11 @@ fn log_text(HistoryAnswer { events, checkpoints, effects, claims, .. }: &History
             EventKind::Fork => message.map_or_else(|| format!("of image {source:.12}"), |name| format!("of {name}")),
             EventKind::Rollback => format!("to {source}"),
             EventKind::Move => format!("from {source}"),
-            EventKind::Branch | EventKind::Merge | EventKind::Adopt => format!("of {source}"),
+            EventKind::Branch | EventKind::Merge => format!("of {source}"),
+            EventKind::Adopt => match message {
+                Some(template) => format!("of {source}; the replaced state is the template {template}"),
+                None => format!("of {source}"),
+            },
         };
         (event.unix_ms, event.machine, <&str>::from(event.kind), detail)
     };

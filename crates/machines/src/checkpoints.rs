@@ -10,7 +10,7 @@ use api::wire::{Checkpoint, Event, EventKind, ForkPurpose, History, HistoryAnswe
 use control::State;
 use control::catalog::names;
 use control::command::Refusal;
-use control::state::{self, HistoryStep};
+use control::state::{self, HistoryStep, ImageKey};
 use membership::background::run_to_completion;
 use membership::{ClusterError, LocalNode, Membership, OperationError};
 use node::history::{self, Ancestor};
@@ -22,7 +22,7 @@ use storage::paused::{entry, record_of};
 use storage::templates::Templates;
 use storage::volumes::Volumes;
 use tenants::quotas::Quotas;
-use types::{FullName, ImageId, MachineId, Reason, Secret, Tenant};
+use types::{FullName, ImageId, MachineId, Name, Reason, Secret, Tenant};
 use uuid::Uuid;
 
 use crate::claims::claims_of;
@@ -207,6 +207,34 @@ impl Checkpoints {
 
         let Event { id: checkpoint, unix_ms, message, .. } = event;
         Ok((Checkpoint { id: checkpoint, machine: id, unix_ms, message, template: name.to_string() }, name))
+    }
+
+    /// Saves a running machine that another is about to replace, as a checkpoint. Outside a cluster, which has no checkpoints, it
+    /// becomes a template, whose name is returned.
+    pub(crate) async fn save_replaced(&self, guard: &MachineGuard) -> Result<Option<FullName>, OperationError> {
+        if self.local.member().is_ok() {
+            return self.save(guard, None).await.map(|_| None);
+        }
+
+        let id = guard.id();
+        let machine = self.local.machine(id)?;
+        self.local.until_settled(machine.image).await?;
+
+        let text = format!("replaced-{}-{}", ShortId::of(id.as_uuid()), ShortId::of(&Uuid::now_v7()));
+        let name = FullName { tenant: machine.tenant.clone(), name: Name::parse(&text).map_err(NodeError::from)? };
+        let named = name.clone();
+        let saving = self.templates.make_template(&name, move |service| {
+            service.admit_snapshot(id)?;
+            service.snapshot(id, &named)?;
+
+            // Such a node frees no image by itself.
+            if let Some(digest) = service.images().stored_digest(&named) {
+                service.unload(&ImageKey { tenant: named.tenant, digest });
+            }
+            Ok(())
+        });
+        saving.await?;
+        Ok(Some(name))
     }
 
     /// Turns the image of a machine that was paused into a checkpoint, and returns that one's ID.

@@ -270,7 +270,7 @@ impl Rollbacks {
         Ok(self.forks.fork(&self.local.caller(), request).await?.children.first().ok_or(NodeError::Panicked)?.id)
     }
 
-    /// Lets `child` take over the ID of a machine of this node, which is killed after a checkpoint. A child on another node moves here first.
+    /// Lets `child` take over the ID of a machine of this node, which is saved and then killed. A child on another node moves here first.
     ///
     /// # Errors
     /// Fails if either machine is not found, or the child is not running or cannot move. Both are then unchanged.
@@ -356,14 +356,14 @@ impl Rollbacks {
         let _name = self.admit_adoption(&guard, child, name).await?;
 
         // The parent may have done work of its own since the branch.
-        if self.local.member().is_ok() && self.local.machine(id)?.is_live() {
-            Box::pin(self.checkpoints.save(&guard, None)).await?;
-        }
+        let is_live = self.local.machine(id)?.is_live();
+        let template = if is_live { Box::pin(self.checkpoints.save_replaced(&guard)).await? } else { None };
+        let message = template.map(|name| name.to_string());
 
         let transition = self.local.service().begin(&guard, Step::Replace)?;
         // The child's ID is gone after a success, so its transition needs no finish.
         let child_transition = self.local.service().begin(&child_guard, Step::Replace)?;
-        match self.replace_with_child(&guard, &child_guard).await {
+        match self.replace_with_child(&guard, &child_guard, message).await {
             Ok(()) => transition.finish(),
             Err(error) => return self.local.cancel_with(child_transition, error).await,
         }
@@ -376,7 +376,12 @@ impl Rollbacks {
         self.machines.describe(id).await
     }
 
-    async fn replace_with_child(&self, guard: &MachineGuard, child_guard: &MachineGuard) -> Result<(), OperationError> {
+    async fn replace_with_child(
+        &self,
+        guard: &MachineGuard,
+        child_guard: &MachineGuard,
+        message: Option<String>,
+    ) -> Result<(), OperationError> {
         let id = guard.id();
         let child = child_guard.id();
         let parent = self.local.machine(id)?;
@@ -384,7 +389,7 @@ impl Rollbacks {
         let _networks = self.forks.networks.admit_continued(&[parent.record()]).await?;
 
         self.checkpoints.keep_branch_state(id).await;
-        let event = history::event(EventKind::Adopt, id, Some(child.to_string()));
+        let event = Event { message, ..history::event(EventKind::Adopt, id, Some(child.to_string())) };
         if has_same_restrictions(&parent.record(), &successor.record()) {
             return Ok(self
                 .local

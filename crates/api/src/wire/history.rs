@@ -26,7 +26,8 @@ pub struct Event {
     /// checkpoint's ID; for a `move`, the name of the previous node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<String>,
-    /// The message of a checkpoint; for a `fork`, the name of the template, if it still exists.
+    /// The message of a checkpoint; for a `fork`, the name of the template, if it still exists; for an `adopt` outside a
+    /// cluster, the template with the replaced state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
     /// ID of the frozen state that a `branch` or `rollback` started from. The children of one branch share it.
