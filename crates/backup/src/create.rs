@@ -3,7 +3,7 @@
 //! The cluster does not stop, and an object may be removed before its data has been read. So the state is read again until all data
 //! of one state is in the repository. Later rounds copy only what has changed.
 //!
-//! Running machines are not part of that state. They come first, one at a time, so that the cluster needs room for only one image.
+//! Running machines are not part of that state. They come first, one group at a time, so that the cluster needs room for only its images.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -16,7 +16,8 @@ use control::catalog::{Catalog, names};
 use control::state::{ImageKey, JobId, Life, Work};
 use identity::clock::now_ms;
 use jobs::backup::FinishedJobs;
-use machines::backups::Staged;
+use machines::backups::{Staged, groups_of};
+use machines::locator::Found;
 use membership::placing::name_of;
 use membership::seal::{DataKey, Passphrase};
 use membership::{Membership, OperationError};
@@ -114,6 +115,13 @@ struct RunningMachines {
     left_out: Vec<(Kind, String, String)>,
     /// All of them, by ID.
     machines: Machines,
+}
+
+impl RunningMachines {
+    fn leave_out(&mut self, machine: &MachineRecord, cause: &str) {
+        let name = machine.name.as_ref().map_or_else(|| "it".to_owned(), ToString::to_string);
+        self.left_out.push((Kind::Machine, machine.id.to_string(), format!("{name} could not be saved: {cause}")));
+    }
 }
 
 impl RunningMachines {
@@ -267,47 +275,65 @@ impl Creation<'_> {
         running: &mut RunningMachines,
         machines: BTreeMap<MachineId, (MachineRecord, NodeId)>,
     ) -> Result<(), OperationError> {
-        for (id, (record, node)) in machines {
+        for (node, members) in groups_of(machines) {
             self.cancellation.check()?;
-            let name = record.name.as_ref().map(ToString::to_string);
-            running.machines.insert(id.to_string(), Machine { id, tenant: record.tenant.clone(), name: name.clone() });
+            for record in &members {
+                let name = record.name.as_ref().map(ToString::to_string);
+                running.machines.insert(record.id.to_string(), Machine { id: record.id, tenant: record.tenant.clone(), name });
+            }
+            let Some(cause) = self.copy_group(progress, running, &members, node)? else { continue };
 
-            let mut failure = self.copy_machine(progress, running, &record, node)?;
-            if failure.is_some() {
-                // It may have ended, moved or been paused since it was listed. The state has the paused ones.
-                match self
-                    .runtime
-                    .block_on(self.services.locator.find(id, None))
-                    .map(|found| found.and_then(|found| found.node))
-                {
-                    Ok(Some(node)) => failure = self.copy_machine(progress, running, &record, node)?,
-                    Ok(None) => failure = None,
-                    Err(_) => {}
+            // Members may have ended, moved or been paused since they were listed. The state has the paused ones.
+            let mut remaining = BTreeMap::new();
+            for record in members {
+                match self.runtime.block_on(self.services.locator.find(record.id, None)) {
+                    Ok(Some(Found { record, node: Some(node) })) => _ = remaining.insert(record.id, (record, node)),
+                    Ok(_) => {}
+                    Err(_) => running.leave_out(&record, &cause),
                 }
             }
-            if let Some(cause) = failure {
-                let name = name.unwrap_or_else(|| "it".to_owned());
-                running.left_out.push((Kind::Machine, id.to_string(), format!("{name} could not be saved: {cause}")));
+
+            for (node, members) in groups_of(remaining) {
+                let Some(cause) = self.copy_group(progress, running, &members, node)? else { continue };
+                for record in &members {
+                    running.leave_out(record, &cause);
+                }
             }
         }
         Ok(())
     }
 
-    /// Copies a running machine, and adds it to `running`. Returns the reason if it cannot be saved or read from the cluster.
-    fn copy_machine(
+    /// Copies running machines from one instant, and adds all or none of them to `running`. Returns the reason if one cannot be
+    /// saved or read from the cluster.
+    fn copy_group(
         &self,
         progress: &mut Progress<'_>,
         running: &mut RunningMachines,
-        machine: &MachineRecord,
+        members: &[MachineRecord],
         node: NodeId,
     ) -> Result<Option<String>, OperationError> {
-        let checkpoint = Uuid::now_v7();
-        let outcome = match self.runtime.block_on(self.services.machines.stage(machine.id, node, checkpoint)) {
-            Ok(Some(staged)) => self.copy_staged(progress, running, checkpoint, staged),
-            Ok(None) => return Ok(None),
-            Err(error) => Ok(Some(error.to_string())),
-        };
-        self.runtime.block_on(self.services.machines.unstage(&machine.tenant, checkpoint));
+        let checkpoints: BTreeMap<MachineId, Uuid> = members.iter().map(|record| (record.id, Uuid::now_v7())).collect();
+        let mut copied = RunningMachines::default();
+        let mut outcome = Ok(None);
+        match self.runtime.block_on(self.services.machines.stage(node, &checkpoints)) {
+            Ok(all) => {
+                for staged in all {
+                    outcome = self.copy_staged(progress, &mut copied, staged);
+                    if !matches!(outcome, Ok(None)) {
+                        break;
+                    }
+                }
+            }
+            Err(error) => outcome = Ok(Some(error.to_string())),
+        }
+
+        for record in members {
+            self.runtime.block_on(self.services.machines.unstage(&record.tenant, checkpoints[&record.id]));
+        }
+        if matches!(outcome, Ok(None)) {
+            running.written.extend(copied.written);
+            running.checkpoints.extend(copied.checkpoints);
+        }
         outcome
     }
 
@@ -315,8 +341,7 @@ impl Creation<'_> {
         &self,
         progress: &mut Progress<'_>,
         running: &mut RunningMachines,
-        checkpoint: Uuid,
-        Staged { record, encoded }: Staged,
+        Staged { checkpoint, record, encoded }: Staged,
     ) -> Result<Option<String>, OperationError> {
         let state = self.runtime.block_on(self.member.read())?;
         let tenant = &record.tenant;

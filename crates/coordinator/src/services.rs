@@ -98,6 +98,7 @@ pub struct Services {
     pub group_snapshots: Arc<GroupSnapshots>,
     pub rollbacks: Arc<Rollbacks>,
     pub merges: Arc<Merges>,
+    pub machine_backups: Arc<MachineBackups>,
     pub history_requests: Arc<HistoryRequests>,
     pub shutdown: Arc<Shutdown>,
     pub builds: Arc<Builds>,
@@ -211,15 +212,10 @@ impl Services {
             volumes.clone(),
             histories.clone(),
             checkpoints.clone(),
+            copies.clone(),
         ));
-        let history_requests = Arc::new(HistoryRequests::new(
-            local.clone(),
-            moves.clone(),
-            rollbacks.clone(),
-            inspector.clone(),
-            merges.clone(),
-            machine_backups.clone(),
-        ));
+        let history_requests =
+            Arc::new(HistoryRequests::new(local.clone(), moves.clone(), rollbacks.clone(), inspector.clone(), merges.clone()));
         let builds = Arc::new(Builds::new(
             local.clone(),
             quotas.clone(),
@@ -252,7 +248,7 @@ impl Services {
             importer: importer.clone(),
             bucket: bucket.clone(),
             locator: locator.clone(),
-            machines: machine_backups,
+            machines: machine_backups.clone(),
             jobs: jobs.clone(),
         });
         let events = Arc::new(Events::new(local.clone()));
@@ -290,6 +286,7 @@ impl Services {
             group_snapshots,
             rollbacks,
             merges,
+            machine_backups,
             history_requests,
             shutdown,
             builds,

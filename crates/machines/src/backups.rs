@@ -2,6 +2,8 @@
 //!
 //! The checkpoint must neither become the target of the machine's next rollback, nor displace one of its own checkpoints. So the
 //! machine's history does not get it, and while the backup copies the image, the log lists that under no real machine.
+//!
+//! The machines of a group are saved at one instant, as for a snapshot of the group.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,19 +14,24 @@ use api::rules::BACKUP_MESSAGE;
 use api::wire::{Event, EventKind, History};
 use control::catalog::names;
 use control::state::Checkpoint;
+use membership::background::run_to_completion;
 use membership::forward::lost_others;
-use membership::peers::MachineRequest;
+use membership::peers::{MachineRequest, Message};
 use membership::{LocalNode, OperationError};
 use node::history;
+use node::service::Capture;
 use node::settings::Record;
+use serde::{Deserialize, Serialize};
 use storage::templates::Templates;
 use storage::volumes::Volumes;
 use types::{MachineId, NodeId, Secret, Tenant};
 use uuid::Uuid;
 
+use crate::batch;
 use crate::broadcast::{MovesFrom, broadcast};
 use crate::checkpoints::{Checkpoints, encode};
-use crate::history::{Histories, HistoryRequest, history_in};
+use crate::groups::Copies;
+use crate::history::{Histories, history_in};
 
 /// Timeout for another node to list its machines.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,10 +49,45 @@ pub struct Running {
 
 /// A machine whose image is in the cluster, as that of a checkpoint, until it is [unstaged](MachineBackups::unstage).
 pub struct Staged {
+    /// The ID of that checkpoint.
+    pub checkpoint: Uuid,
     /// The machine at that instant.
     pub record: Record,
     /// The history and the record, as the log has them for a checkpoint.
     pub encoded: Secret,
+}
+
+/// Asks a node to save some of its machines at one instant. The response has their records, with their histories.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct StageRequest {
+    /// Each machine with the ID of its checkpoint, in the order of the machines' IDs.
+    checkpoints: Vec<(MachineId, Uuid)>,
+}
+
+impl Message for StageRequest {
+    const PATH: &'static str = "/v1/between/backups";
+    type Response = Vec<Record>;
+}
+
+/// Divides machines into those that private networks connect, directly or through one another. Returns each group with its node.
+#[must_use]
+pub fn groups_of(machines: BTreeMap<MachineId, (Record, NodeId)>) -> Vec<(NodeId, Vec<Record>)> {
+    let mut groups: Vec<(NodeId, Vec<Record>)> = Vec::new();
+    for (record, node) in machines.into_values() {
+        let is_connected = |(home, members): &mut (NodeId, Vec<Record>)| {
+            *home == node && members.iter().any(|member| share_network(&record, member))
+        };
+        let mut members: Vec<Record> = groups.extract_if(.., is_connected).flat_map(|(_, members)| members).collect();
+
+        members.push(record);
+        groups.push((node, members));
+    }
+    groups
+}
+
+fn share_network(one: &Record, other: &Record) -> bool {
+    let has_joined = |name: &str| other.terms.networks.iter().any(|join| join.name == name);
+    one.terms.networks.iter().any(|join| has_joined(&join.name)) && one.tenant == other.tenant
 }
 
 /// Returns whether a checkpoint in the log only keeps an image for a backup in progress. It expires if that was interrupted.
@@ -69,6 +111,7 @@ pub struct MachineBackups {
     volumes: Arc<Volumes>,
     histories: Arc<Histories>,
     checkpoints: Arc<Checkpoints>,
+    copies: Arc<Copies>,
 }
 
 impl MachineBackups {
@@ -102,50 +145,91 @@ impl MachineBackups {
         locator.request_other(node, MachineRequest::List(None), LIST_TIMEOUT).await
     }
 
-    /// Saves a machine of `node` as the image of a checkpoint. Returns `None` for a temporary machine, such as that of a build.
+    /// Saves machines of `node` at one instant, each as the image of its checkpoint. Leaves out temporary machines, such as those
+    /// of builds.
     ///
     /// # Errors
-    /// Fails if the machine does not run there or cannot be saved, or without a quorum.
-    pub async fn stage(&self, id: MachineId, node: NodeId, checkpoint: Uuid) -> Result<Option<Staged>, OperationError> {
-        let saved = if node == self.local.id() {
-            self.stage_here(id, checkpoint).await?
+    /// Fails if a machine does not run there or cannot be saved, or without a quorum. Others may then have been staged.
+    pub async fn stage(&self, node: NodeId, checkpoints: &BTreeMap<MachineId, Uuid>) -> Result<Vec<Staged>, OperationError> {
+        let request = StageRequest { checkpoints: checkpoints.iter().map(|(id, checkpoint)| (*id, *checkpoint)).collect() };
+        let records = if node == self.local.id() {
+            self.stage_here(request).await?
         } else {
-            self.histories.send_history_request(node, &HistoryRequest::StageForBackup(id, checkpoint)).await?
+            self.local.member()?.call_while_up(node, &request).await?
         };
-        let Some(mut record) = saved else { return Ok(None) };
 
-        let message = Some(BACKUP_MESSAGE.to_owned());
-        let event = Event { id: checkpoint, message, ..history::event(EventKind::Checkpoint, id, None) };
-        let history = history::with_event(&history_in(&record), event);
-        record.history = None;
-        Ok(Some(Staged { encoded: encode(&history, Some(&record), false), record }))
+        let mut staged = Vec::new();
+        for mut record in records {
+            let checkpoint = checkpoints[&record.id];
+            let message = Some(BACKUP_MESSAGE.to_owned());
+            let event = Event { id: checkpoint, message, ..history::event(EventKind::Checkpoint, record.id, None) };
+            let history = history::with_event(&history_in(&record), event);
+
+            record.history = None;
+            staged.push(Staged { checkpoint, encoded: encode(&history, Some(&record), false), record });
+        }
+        Ok(staged)
     }
 
-    /// Like [`Self::stage`], for a machine of this node. The record has its history.
-    pub(crate) async fn stage_here(&self, id: MachineId, checkpoint: Uuid) -> Result<Option<Record>, OperationError> {
-        let _guard = self.histories.locator().lock_here(id).await?;
-        let machine = self.local.machine(id)?;
-        if !machine.purpose.is_user() {
-            return Ok(None);
-        }
-        self.local.until_settled(machine.image).await?;
+    /// Saves machines of this node for the backup of another.
+    ///
+    /// # Errors
+    /// As [`Self::stage`].
+    pub async fn stage_for_member(self: &Arc<Self>, request: StageRequest) -> Result<Vec<Record>, OperationError> {
+        let this = Arc::clone(self);
+        run_to_completion(async move { this.stage_here(request).await }).await
+    }
 
-        let mut record = machine.record();
+    async fn stage_here(&self, request: StageRequest) -> Result<Vec<Record>, OperationError> {
+        let mut guards = Vec::new();
+        let mut members = Vec::new();
+        for (id, checkpoint) in request.checkpoints {
+            let guard = self.histories.locator().lock_here(id).await?;
+            let machine = self.local.machine(id)?;
+            if machine.purpose.is_user() {
+                self.local.until_settled(machine.image).await?;
+                let record = self.local.host().run_read_only(move |service| service.machines().full_record(id)).await?;
+                guards.push(guard);
+                members.push((record, checkpoint));
+            }
+        }
+
+        let ids: Vec<MachineId> = members.iter().map(|(record, _)| record.id).collect();
+        let admitting = self.local.host().run_mutating(move |service| match ids.as_slice() {
+            [] => Ok(()),
+            [id] => service.admit_snapshot(*id),
+            ids => service.admit_captures(ids, 0),
+        });
+        admitting.await?;
+
+        let captures = self.copies.capture_at_once(&guards).await?;
+        let mut saves = Vec::new();
+        for ((record, checkpoint), capture) in members.into_iter().zip(captures.clone()) {
+            saves.push(self.save(record, checkpoint, capture));
+        }
+
+        let saved = batch::complete(saves).await;
+        if saved.is_err() {
+            self.copies.discard(captures).await;
+        }
+        saved
+    }
+
+    /// Saves the capture of a machine. Returns its record, with the versions of its volumes.
+    async fn save(&self, mut record: Record, checkpoint: Uuid, capture: Capture) -> Result<Record, OperationError> {
         let name = names::checkpoint(&record.tenant, checkpoint);
         let named = name.clone();
         let saving = self.templates.make_image(&name, move |service| {
-            let history = service.machines().history_of(&machine);
-            service.admit_snapshot(id)?;
-            Ok((history, service.snapshot(id, &named)?.image.facts.volumes))
+            service.save_capture(&capture, &named)?;
+            Ok(service.images().image(&capture.image().to_string())?.image.facts.volumes)
         });
-        let (history, mounts) = saving.await?;
+        let mounts = saving.await?;
         self.volumes.local_volumes()?.record_checkpoint(&mut record, &mounts).await?;
 
         // An image without a record would expire before a slow destination has it.
         let owner = Some(MachineId::from_uuid(checkpoint));
         self.checkpoints.add_checkpoint(checkpoint, name.tenant, owner, NO_HISTORY.to_owned().into()).await?;
-        record.history = Some(history);
-        Ok(Some(record))
+        Ok(record)
     }
 
     /// Makes room for a restored checkpoint, without removing one that is kept.
@@ -162,5 +246,42 @@ impl MachineBackups {
         if let Err(error) = self.templates.remove_if_present(&self.local.caller(), &name).await {
             tracing::warn!(%name, %error, "cannot remove the image that a backup has made of a running machine");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn machines_that_networks_connect_are_saved_together() {
+        let node = NodeId::from_uuid(Uuid::nil());
+        let table: [(&str, &[&str]); 6] = [
+            ("default", &["front"]),
+            ("default", &["back"]),
+            ("default", &[]),
+            ("other", &["front"]),
+            ("default", &["front", "back"]),
+            ("default", &[]),
+        ];
+
+        let mut machines = BTreeMap::new();
+        for (number, (tenant, networks)) in (0_u128..).zip(table) {
+            let id = MachineId::from_uuid(Uuid::from_u128(number));
+            let joins = Vec::from_iter(networks.iter().map(|name| json!({ "name": name })));
+            let record = json!({
+                "id": id, "tenant": tenant, "terms": {"networks": joins}, "secret": "token", "created_unix_ms": 1,
+                "memory_bytes": 1, "vcpus": 1, "is_connected": false,
+            });
+            machines.insert(id, (serde_json::from_value::<Record>(record).unwrap(), node));
+        }
+
+        let mut numbers = Vec::new();
+        for (_, members) in groups_of(machines) {
+            numbers.push(Vec::from_iter(members.iter().map(|record| record.id.as_uuid().as_u128())));
+        }
+        assert_eq!(numbers, [vec![2], vec![3], vec![0, 1, 4], vec![5]]);
     }
 }

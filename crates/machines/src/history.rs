@@ -52,8 +52,6 @@ pub enum HistoryRequest {
     ReserveRoom(MachineId, RoomRequest),
     /// Like `Receive`, for all machines of a group in the order of their IDs. The receiver must read log format 7.
     ReceiveGroup(Vec<Arrival>),
-    /// Save a machine of the receiver as the image of this checkpoint, for a backup.
-    StageForBackup(MachineId, Uuid),
 }
 
 impl HistoryRequest {

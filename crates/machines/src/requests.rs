@@ -6,7 +6,6 @@ use membership::background::run_to_completion;
 use membership::{LocalNode, OperationError};
 use node::settings::Record;
 
-use crate::backups::MachineBackups;
 use crate::history::HistoryRequest;
 use crate::merges::Merges;
 use crate::merges::inspector::Inspector;
@@ -22,7 +21,6 @@ pub struct HistoryRequests {
     rollbacks: Arc<Rollbacks>,
     inspector: Arc<Inspector>,
     merges: Arc<Merges>,
-    backups: Arc<MachineBackups>,
 }
 
 impl HistoryRequests {
@@ -53,7 +51,6 @@ impl HistoryRequests {
                 }
                 HistoryRequest::Move(id, to) => this.moves.move_with_volumes(&Unit::Machine(id), to, None).await.map(|_| None),
                 HistoryRequest::Restore(id, checkpoint) => this.rollbacks.restore_here(id, checkpoint).await.map(|()| None),
-                HistoryRequest::StageForBackup(id, checkpoint) => this.backups.stage_here(id, checkpoint).await,
                 HistoryRequest::CopyVolumes(terms) => this.moves.copy_volumes(&terms).await.map(|()| None),
                 HistoryRequest::ReserveRoom(id, request) => this.moves.reserve_here(id, request).await.map(|()| None),
                 HistoryRequest::Receive(arrival) => this.moves.receive(vec![*arrival]).await.map(|()| None),

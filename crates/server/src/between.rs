@@ -15,6 +15,7 @@ use control::state::JobId;
 use jobs::calls::OutputsRequest;
 use jobs::keeper::{Copies, MESSAGE_BYTES_MAX};
 use jobs::payload::PAYLOAD_BYTES_MAX;
+use machines::backups::StageRequest;
 use machines::groups::CopyRequest;
 use machines::history::HistoryRequest;
 use machines::names::{NameRequest, NameUses};
@@ -123,6 +124,14 @@ pub(crate) async fn start_copies(
 ) -> Result<Json<Vec<Group>>, ApiError> {
     drop(turn);
     Ok(Json(app.services().copies.start_for_member(request).await?))
+}
+
+/// Saves machines at one instant, for a backup.
+pub(crate) async fn stage_for_backup(
+    Shared(app): Shared<App>,
+    JsonBody(request): JsonBody<StageRequest>,
+) -> Result<Json<Vec<Record>>, ApiError> {
+    Ok(Json(app.services().machine_backups.stage_for_member(request).await?))
 }
 
 /// Reports a tenant's resources on this node.

@@ -7,6 +7,7 @@ use std::any::Any;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
+use ::machines::backups::StageRequest;
 use ::machines::groups::CopyRequest;
 use ::machines::history::HistoryRequest;
 use ::machines::names::NameRequest;
@@ -194,6 +195,7 @@ fn declare_routes() -> Routes {
     routes.internal(Need::Node, Method::POST, NameRequest::PATH, post(between::names));
     routes.internal(Need::Node, Method::POST, NetworkRequest::PATH, post(between::networks));
     routes.internal(Need::Node, Method::POST, CopyRequest::PATH, post(between::start_copies));
+    routes.internal(Need::Node, Method::POST, StageRequest::PATH, post(between::stage_for_backup));
     // This route accepts any HTTP method. Every method requires the rights declared here for POST.
     routes.internal(Need::Node, Method::POST, e2b::FORWARDED_PATH, any(between::gateway));
     routes.internal(Need::Node, Method::PUT, "/v1/between/outputs", put(between::keep_outputs));

@@ -165,7 +165,7 @@ impl Copies {
     }
 
     /// No machine runs between the first capture and the last, so none has received anything that another has yet to send.
-    async fn capture_at_once(&self, guards: &[MachineGuard]) -> Result<Vec<Capture>, NodeError> {
+    pub(crate) async fn capture_at_once(&self, guards: &[MachineGuard]) -> Result<Vec<Capture>, NodeError> {
         let to_stop = if guards.len() > 1 && Guard::CommonPause.stands() { guards } else { &[] };
         let (interruptions, mut failure) =
             batch::partition(to_stop.iter().map(|guard| self.local.change(guard, Service::interrupt))).await;
@@ -195,7 +195,7 @@ impl Copies {
         self.local.change(guard, Service::capture).await
     }
 
-    pub(super) async fn discard(&self, captures: Vec<Capture>) {
+    pub(crate) async fn discard(&self, captures: Vec<Capture>) {
         // This fails only if the node is stopping.
         let _ =
             self.local.run_unlimited(move |service| captures.iter().for_each(|capture| service.discard_capture(capture))).await;
