@@ -9,7 +9,7 @@ use std::sync::Arc;
 use agent::client::ports;
 use agent::tunnel::Reach;
 use api::wire::PublishedPort;
-use tokio::net::UnixStream;
+use tokio::net::{TcpListener, UnixStream};
 use tokio_util::task::AbortOnDropHandle;
 use types::MachineId;
 
@@ -24,6 +24,8 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 pub struct Ports {
     host: SocketAddr,
     guest: u16,
+    /// The host port that is tried first if `host` leaves the choice to the node.
+    preferred: Option<u16>,
 }
 
 /// A published port. Dropping it closes the listener.
@@ -39,10 +41,27 @@ impl FromStr for Ports {
     fn from_str(text: &str) -> Result<Self, NodeError> {
         let ports = text.rsplit_once(':').and_then(|(host, guest)| {
             let host = host.parse().map(|port| (Ipv4Addr::LOCALHOST, port).into()).or_else(|_| host.parse()).ok()?;
-            Some(Self { host, guest: guest.parse().ok().filter(|port| *port != 0)? })
+            Some(Self { host, guest: guest.parse().ok().filter(|port| *port != 0)?, preferred: None })
         });
         let why = "expected [ADDRESS:]HOST_PORT:PORT".to_owned();
         ports.ok_or_else(|| NodeError::Publish { given: text.chars().take(64).collect(), why })
+    }
+}
+
+impl Ports {
+    /// Returns the port on the host.
+    pub(crate) fn host_port(self) -> u16 {
+        self.host.port()
+    }
+
+    /// Asks for the host port that the node has chosen earlier, if that is still free.
+    pub(crate) fn prefer(&mut self, host_port: u16) {
+        self.preferred = (self.host.port() == 0).then_some(host_port);
+    }
+
+    fn listen(self) -> io::Result<TcpListener> {
+        let earlier = self.preferred.and_then(|port| ports::listen(SocketAddr::new(self.host.ip(), port)).ok());
+        earlier.map_or_else(|| ports::listen(self.host), Ok)
     }
 }
 
@@ -56,12 +75,12 @@ impl Published {
 
     fn open(ports: Ports, guest: &Arc<ports::Ports<Failure>>) -> Result<Self, NodeError> {
         let failed = |error: io::Error| NodeError::Publish { given: ports.host.to_string(), why: error.to_string() };
-        let listener = ports::listen(ports.host).map_err(failed)?;
+        let listener = ports.listen().map_err(failed)?;
         let host = listener.local_addr().map_err(failed)?;
 
         let report = |error: Failure| tracing::debug!(%error, "connection to a published port failed");
         let task = tokio::spawn(Arc::clone(guest).serve(listener, ports.guest, report));
-        Ok(Self { ports: Ports { host, ..ports }, _task: AbortOnDropHandle::new(task) })
+        Ok(Self { ports: Ports { host, preferred: None, ..ports }, _task: AbortOnDropHandle::new(task) })
     }
 
     /// Returns the ports, with the one that the host has chosen.
@@ -87,10 +106,20 @@ async fn connect(engine: Arc<dyn Engine>, machine: MachineId) -> Result<UnixStre
 mod tests {
     use super::*;
 
+    #[tokio::test]
+    async fn earlier_port_is_replaced_if_it_is_taken() {
+        let mut ports: Ports = "0:80".parse().unwrap();
+        let other = ports.listen().unwrap();
+        let taken = other.local_addr().unwrap().port();
+
+        ports.prefer(taken);
+        assert_ne!(ports.listen().unwrap().local_addr().unwrap().port(), taken);
+    }
+
     #[test]
     fn ports_bind_to_localhost_by_default() {
         for (text, host) in [("8080:80", "127.0.0.1:8080"), ("0.0.0.0:0:80", "0.0.0.0:0"), ("[::1]:1:80", "[::1]:1")] {
-            assert_eq!(text.parse(), Ok(Ports { host: host.parse().unwrap(), guest: 80 }));
+            assert_eq!(text.parse(), Ok(Ports { host: host.parse().unwrap(), guest: 80, preferred: None }));
         }
         for bad in ["", "80", "80:", ":80", "80:0", "65536:80", "host:1:2", "80:80/udp"] {
             assert!(bad.parse::<Ports>().is_err(), "{bad}");

@@ -225,7 +225,9 @@ fn real_node_outside_a_cluster_keeps_its_machines_by_default_or_reports_them() {
 
     let mut node = start(tempfile::tempdir().unwrap(), &[]);
     linux::provide(&node, linux::BASE);
-    let id = ids(&node.json(&["fork", "base", "--name", "work"])["children"]).remove(0);
+    let id = ids(&node.json(&["fork", "base", "--name", "work", "--publish", "0:80"])["children"]).remove(0);
+    let published = |node: &Node| node.json(&["show", "work"])["machine"]["published"].take();
+    let ports = published(&node);
     for (note, next_flags) in [("one", &[][..]), ("two", &["--store-limit=1KiB"])] {
         linux::sh(&node, "work", &format!("echo {note} >>/tmp/note"));
         let (code, log, directory) = stop(node);
@@ -234,6 +236,7 @@ fn real_node_outside_a_cluster_keeps_its_machines_by_default_or_reports_them() {
     }
 
     assert_eq!(linux::sh(&node, "work", "cat /tmp/note"), "one\ntwo");
+    assert_eq!(published(&node), ports);
     eventually("the saved state is deleted", || !has_saved_state(&node));
     let (code, log, _) = stop(node);
     assert_eq!(code, Some(5), "the store has no room");

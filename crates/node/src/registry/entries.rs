@@ -154,6 +154,7 @@ impl Machine {
             original: self.original.clone(),
             paused_with: None,
             history: None,
+            host_ports: self.published.iter().map(|published| published.ports().host_port()).collect(),
             saved_bytes: None,
             paused_until_unix_ms: None,
             forked_ram_bytes: self.forked_ram_bytes,

@@ -269,7 +269,7 @@ impl Service {
         })?;
         machines.accounts().remove(successor);
         if live.is_none()
-            && let Err(error) = MachineSettings::new(old.terms.clone()).and_then(|of| machines.set_published(guard, &of.ports))
+            && let Err(error) = MachineSettings::for_resume(old.clone()).and_then(|of| machines.set_published(guard, &of.ports))
         {
             tracing::warn!(machine = %id, %error, "cannot publish ports again");
         }
