@@ -35,8 +35,18 @@ pub(super) fn between(old: &State, new: &State) -> Vec<ClusterEvent> {
         }
         if job.ended.is_some() && before.is_none_or(|job| job.ended.is_none()) {
             let counts = job.tasks.counts();
-            let reason = (counts.failed > 0).then(|| "TASKS_FAILED".to_owned());
-            let message = format!("{} succeeded, {} failed", counts.succeeded, counts.failed);
+            let cancelled = jobs::service::cancelled(job);
+            let failed = counts.failed - cancelled;
+            let reason = match (failed, cancelled) {
+                (0, 0) => None,
+                (0, _) => Some("CANCELLED".to_owned()),
+                _ => Some("TASKS_FAILED".to_owned()),
+            };
+
+            let mut message = format!("{} succeeded, {failed} failed", counts.succeeded);
+            if cancelled > 0 {
+                message.push_str(&format!(", {cancelled} cancelled"));
+            }
             events.push(ClusterEvent { reason, ..of_job("job.finished", message) });
         }
     }

@@ -126,4 +126,8 @@ fn resubmitted_job_is_deduplicated_and_can_be_followed_and_cancelled() {
         (0..3).all(|at| cluster.node(at).json(&["node", "ls"])["nodes"].is_array() && cluster.node(at).machines().is_empty())
     });
     check(&results(node, &id), 40, |_, result| result["reason"] == "KILLED");
+    eventually("the event counts no task as failed", || {
+        let events = node.cli(&["events", "--no-follow", "--type", "job.finished", "--output", "json"]).out;
+        events.contains("0 succeeded, 0 failed, 40 cancelled")
+    });
 }
