@@ -19,6 +19,7 @@ use control::command::CatalogStep;
 use control::state::{Histories, Life, OutputGroup, PauseStep, VolumeStep};
 use control::{Command, CommandResponse, State, Timing};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use types::{Digest, FullName, NodeId};
@@ -44,6 +45,8 @@ pub struct Executor {
     storage: Arc<dyn Storage>,
     peers: Arc<dyn Peers>,
     holds: Arc<Holds>,
+    /// Notified when a request may be waiting for the next plan.
+    urgent: Notify,
     /// The copies that this node is about to trim, and therefore does not confirm.
     trimming: Mutex<BTreeSet<FullName>>,
     /// The jobs of whose outputs a copy has begun, but not succeeded.
@@ -80,6 +83,7 @@ impl Executor {
             storage,
             peers,
             holds: Arc::default(),
+            urgent: Notify::new(),
             trimming: Mutex::default(),
             unfinished: Mutex::default(),
         })
@@ -168,6 +172,11 @@ impl Executor {
         Ok(())
     }
 
+    /// Has the next plan made as soon as the size of the catalog allows, because a request may be waiting for a copy.
+    pub fn plan_soon(&self) {
+        self.urgent.notify_one();
+    }
+
     /// Makes plans and carries them out, until the future is dropped.
     pub async fn run(self: Arc<Self>) {
         let mut schedule = Schedule::default();
@@ -176,12 +185,7 @@ impl Executor {
         let mut earlier = Histories::default();
         loop {
             let records = self.plan(&mut schedule, &mut earlier).await;
-            let earliest = Instant::now() + (INTERVAL_PER_RECORD * records).clamp(PLAN_INTERVAL_MIN, PLAN_INTERVAL_MAX);
-            let latest = earliest.max(Instant::now() + PLAN_INTERVAL);
-            let mut next_plan = std::pin::pin!(async {
-                sleep_until(earliest).await;
-                timeout_at(latest, self.holds.ended.notified()).await.unwrap_or_default();
-            });
+            let mut next_plan = std::pin::pin!(self.until_next_plan(Instant::now(), records));
             loop {
                 while let Some(step) = schedule.start() {
                     let action = step.action.clone();
@@ -196,6 +200,21 @@ impl Executor {
                 let (task, has_succeeded) = finished.unwrap_or_else(|error| (error.id(), false));
                 schedule.finish(&actions.remove(&task).expect("every task has an action"), has_succeeded);
             }
+        }
+    }
+
+    /// Waits for the turn of the plan after one that has visited this many records.
+    async fn until_next_plan(&self, planned: Instant, records: u32) {
+        let interval = (INTERVAL_PER_RECORD * records).min(PLAN_INTERVAL_MAX);
+        let regular = async {
+            sleep_until(planned + interval.max(PLAN_INTERVAL_MIN)).await;
+            timeout_at(planned + interval.max(PLAN_INTERVAL), self.holds.ended.notified()).await.unwrap_or_default();
+        };
+
+        tokio::select! {
+            biased;
+            () = self.urgent.notified() => sleep_until(planned + interval).await,
+            () = regular => {}
         }
     }
 
@@ -324,7 +343,9 @@ impl Executor {
         let file = content.file();
         tracing::info!(%file, kind = %file.kind(), "stored a copy");
         // The next plan decides whether to announce a template.
-        if !matches!(content, Content::Template(_)) {
+        if matches!(content, Content::Template(_)) {
+            self.plan_soon();
+        } else {
             self.record(content).await?;
         }
         Ok(())

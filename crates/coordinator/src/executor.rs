@@ -55,6 +55,32 @@ pub(crate) fn executor(
     executor
 }
 
+/// Wakes the executor for each new template or checkpoint, whose request waits for its copies, until the runtime shuts down.
+pub(crate) async fn watch_new_images(member: Arc<Membership>, executor: Arc<Executor>) {
+    let mut changes = member.consensus.changes();
+    // The other tables are let go, so that their changes need no copies.
+    let tables = || {
+        let state = member.consensus.stale();
+        (state.templates.clone(), Arc::clone(&state.histories.checkpoints))
+    };
+
+    let (mut old_templates, mut old_checkpoints) = tables();
+    loop {
+        changes.next().await;
+        let (templates, checkpoints) = tables();
+
+        let has_template = templates.changes_since(&old_templates).any(|(_, before, _)| before.is_none());
+        let has_checkpoint =
+            !Arc::ptr_eq(&checkpoints, &old_checkpoints) && checkpoints.keys().any(|id| !old_checkpoints.contains_key(id));
+        if has_template || has_checkpoint {
+            executor.plan_soon();
+        }
+
+        old_templates = templates;
+        old_checkpoints = checkpoints;
+    }
+}
+
 fn failed(error: impl Into<OperationError>) -> Error {
     let error = error.into();
     Error { message: error.to_string(), remedy: error.remedy() }

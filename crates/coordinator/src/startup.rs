@@ -130,6 +130,9 @@ impl Services {
         let reconciler =
             Reconciler::begin(Arc::clone(member), Arc::clone(host), host.service().cpu(), capacity, Arc::clone(&runner.tasks));
         reconciler.map_err(MemberFilesError::from)?.start(data);
+        supervise("new images", &(Arc::clone(member), Arc::clone(executor)), |(member, executor)| {
+            executor::watch_new_images(member, executor)
+        });
         supervise("catalog", &(Arc::clone(host), Arc::clone(executor)), |(host, executor)| async move {
             if let Err(error) = host.work(|service| service.images().find_unreadable()).await {
                 tracing::warn!(%error, "cannot list the stored templates");

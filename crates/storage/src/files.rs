@@ -20,13 +20,11 @@ use node::peers::HOLDERS_MAX;
 use node::service::HeldImage;
 use node::{Host, NodeError, Service};
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use types::{Digest, FullName, NodeId};
 
 /// Time for which a request waits for copies. It ends before the timeout of a request that another node has forwarded.
 const COPIES_TIMEOUT: Duration = TRANSFER_TIMEOUT.saturating_sub(Duration::from_secs(30));
-const COPIES_POLL_MIN: Duration = Duration::from_millis(2);
-const COPIES_POLL_MAX: Duration = Duration::from_millis(200);
 
 /// Asks a node whether it has an intact copy of an image under this name.
 #[derive(Debug, Serialize, Deserialize)]
@@ -99,19 +97,19 @@ pub async fn fetch_image(host: &Host, state: &State, image: NamedImage, from: &[
 /// [`ErrorCode::OutcomeUnknown`] after a timeout. The copies are then still being made.
 pub async fn wait_for_copies(local: &LocalNode, name: &FullName) -> Result<(), OperationError> {
     let Ok(member) = local.member() else { return Ok(()) };
-    let began = Instant::now();
+    let deadline = Instant::now() + COPIES_TIMEOUT;
+    let mut changes = member.consensus.changes();
     let mut state = member.read().await?;
 
     while let Some(digest) = Membership::template(&state, name)
         && awaits_copies(&state, &ImageKey { tenant: name.tenant.clone(), digest })
     {
-        if began.elapsed() > COPIES_TIMEOUT {
+        if timeout_at(deadline, changes.next()).await.is_err() {
             let message = format!("{name} is saved on node {}, but lacks its copies on other nodes", member.name());
             let remedy = "the nodes keep trying; `farfork store ls` shows the copies, and their logs the cause";
             return Err(OperationError::new(ErrorCode::OutcomeUnknown, message, remedy));
         }
 
-        tokio::time::sleep((began.elapsed() / 20).clamp(COPIES_POLL_MIN, COPIES_POLL_MAX)).await;
         state = member.consensus.stale();
     }
     Ok(())
