@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use api::NodeAddress;
-use api::wire::Inheritance;
+use api::wire::{EventKind, History, Inheritance};
 use control::catalog::Kind;
 use control::state::ImageKey;
 use types::{FullName, ImageId, MachineId, NodeId};
@@ -235,9 +235,12 @@ impl Images {
             }
         }
 
-        // IDs grow with time. A machine that has been resumed or has moved here does not map its earlier images.
+        // IDs grow with time. A machine that has been resumed, has moved here or has been replaced does not map its earlier images.
         let is_mapped = |(parent, image): &(MachineId, ImageId)| {
-            let is_earlier = self.registry.running_machine(*parent).is_ok_and(|machine| *image < machine.image);
+            let is_earlier = self
+                .registry
+                .running_machine(*parent)
+                .is_ok_and(|machine| *image < machine.image || is_replaced_since(&machine.history, *image));
             self.registry.is_here(*parent) && !is_earlier
         };
         last.into_iter().filter(is_mapped).map(|(_, image)| image).collect()
@@ -294,4 +297,10 @@ fn is_checkpoint(inheritance: &Inheritance) -> bool {
 /// Returns whether a name is that of a checkpoint, the state of a branch, or a paused machine.
 fn is_transient(name: &FullName) -> bool {
     matches!(Kind::of(&name.name), Kind::Checkpoint | Kind::Paused)
+}
+
+/// Returns whether another machine has taken over the ID of the one with this history since an image was made.
+fn is_replaced_since(history: &History, image: ImageId) -> bool {
+    let last = history.events.iter().rfind(|event| matches!(event.kind, EventKind::Adopt | EventKind::Rollback));
+    last.is_some_and(|event| event.id > *image.as_uuid())
 }

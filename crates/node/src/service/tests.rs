@@ -223,6 +223,20 @@ fn large_unused_branches_are_freed_except_for_the_last_of_each_machine_and_one_m
 }
 
 #[test]
+fn last_image_of_a_machine_is_freed_once_another_has_its_id() {
+    for kind in [EventKind::Adopt, EventKind::Rollback] {
+        let (service, _data) = service("machine_mib=40,layer_mib=40");
+        let [replaced, other] = [(); 2].map(|()| first_child(&fork(&service, probe(), 1).unwrap()));
+        let [last, ..] = [replaced, other, other].map(|parent| killed_branch(&service, parent).facts.id);
+
+        let guard = service.machines().guard(replaced).now_or_never().unwrap();
+        service.machines().add_event(&guard, crate::history::event(kind, replaced, None), &[]).unwrap();
+        service.images().free_leftovers(Instant::now(), |_| false).unwrap();
+        assert!(!is_in_memory(&service, last), "{kind:?}");
+    }
+}
+
+#[test]
 fn large_checkpoint_does_not_displace_the_small_branches_before_it() {
     let (service, _data) = service("machine_mib=1");
     let class = Class::new(MemorySize::from_bytes(256 << 20).unwrap(), 1).unwrap();
