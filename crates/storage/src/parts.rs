@@ -6,7 +6,10 @@ use control::State;
 use control::catalog::{Kind, names};
 use membership::{Membership, OperationError};
 use serde_json::Value;
+use store::Store;
 use types::{FullName, Secret};
+
+use crate::saved::SavedMachine;
 
 /// Checks that no other object needs a template.
 pub(crate) fn check_not_a_part(state: &State, name: &FullName) -> Result<(), OperationError> {
@@ -22,6 +25,13 @@ pub(crate) fn check_not_a_part(state: &State, name: &FullName) -> Result<(), Ope
         return Ok(());
     };
     Err(OperationError::new(ErrorCode::Refused, format!("{name} is part of {whole}"), remedy))
+}
+
+/// Checks that a name is not the image of a machine that is paused or saved only on this node.
+pub(crate) fn check_not_saved(store: &Store, name: &FullName) -> Result<(), OperationError> {
+    let Some(id) = names::paused_machine(&name.name).filter(|_| SavedMachine::owns(store, name)) else { return Ok(()) };
+    let message = format!("{name} is part of paused machine {id}");
+    Err(OperationError::new(ErrorCode::Refused, message, "remove the machine with `farfork rm`"))
 }
 
 /// The templates of a group's snapshot are named `SNAPSHOT.SUFFIX.INDEX`, and its record has the suffix.

@@ -281,6 +281,8 @@ fn real_node_outside_a_cluster_pauses_machines_and_keeps_them_through_a_crash() 
     let expiring = fork_probe(&node, "expiring", &["--lifetime", "1s", "--at-end", "pause"]);
     eventually("the lifetime has expired", || paused_ids(&node) == [expiring.as_str()]);
     assert!(node.cli(&["exec", "expiring", "--", "true"]).err.contains("`farfork resume`"));
+    let image = crate::stored::Stored::of(node.path()).names().into_iter().find(|name| name.starts_with("paused.")).unwrap();
+    assert_eq!(node.cli(&["template", "rm", &image, "--output", "json"]).error_code(), "REFUSED");
     assert_eq!(node.json(&["log", "expiring"])["id"], expiring.as_str());
 
     eventually("the node is frozen before it lets go of the saved state", || {
