@@ -4,7 +4,7 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use api::wire::{Lifecycle, NameRequest, ResumeRequest, Resumed, Template};
+use api::wire::{Lifecycle, SnapshotRequest, ResumeRequest, Resumed, Template};
 use clap::Args;
 use types::Name;
 use types::time::milliseconds;
@@ -57,6 +57,9 @@ pub struct SnapshotArguments {
     /// The name of the template
     #[arg(value_parser = Name::parse)]
     name: Name,
+    /// Also save programs that hold the machine's variables, so that every fork can read the values
+    #[arg(long)]
+    allow_variables: bool,
 }
 
 pub(crate) async fn pause(PauseArguments { id }: PauseArguments, context: &Context) -> Result<ExitCode, CliError> {
@@ -82,7 +85,8 @@ pub(crate) async fn resume(arguments: ResumeArguments, context: &Context) -> Res
 
 pub(crate) async fn snapshot(arguments: SnapshotArguments, context: &Context) -> Result<ExitCode, CliError> {
     let progress = Progress::start(format!("saving {}", arguments.id));
-    let answer = context.client.snapshot(&arguments.id, &NameRequest { name: arguments.name.to_string() }).await?;
+    let request = SnapshotRequest { name: arguments.name.to_string(), allow_variables: arguments.allow_variables };
+    let answer = context.client.snapshot(&arguments.id, &request).await?;
     drop(progress);
     let Template { name, file_bytes, node, .. } = &answer.value;
     context.output.answer(&answer.raw, || format!("{name} {}\n", size::bytes(file_bytes.unwrap_or(0))))?;

@@ -628,7 +628,9 @@ pub(crate) fn row(state: &State, id: JobId, job: &Job) -> JobRow {
     }
 }
 
-fn cancelled(job: &Job) -> u32 {
+/// Returns the number of tasks that have ended because the job was cancelled. Its count of failed tasks includes them.
+#[must_use]
+pub fn cancelled(job: &Job) -> u32 {
     if job.tasks.counts().failed == 0 {
         return 0;
     }

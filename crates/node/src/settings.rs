@@ -163,6 +163,9 @@ pub struct Record {
     /// The end of the machine's console output, at its pause or move.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub console: Option<Console>,
+    /// The host ports of `terms.publish`, with those that the node has chosen. Older versions did not record them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub host_ports: Vec<u16>,
     /// Size of the data in the image of a paused machine, in bytes. Older versions did not record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub saved_bytes: Option<u64>,
@@ -282,12 +285,6 @@ impl MachineSettings {
         })
     }
 
-    /// Returns whether the machines are paused, rather than killed, when their lifetime expires.
-    #[must_use]
-    pub fn is_paused_at_end(&self) -> bool {
-        !self.terms.at_end.is_kill()
-    }
-
     /// Returns the volumes that have to be opened for these machines. A resumed machine has its volumes already.
     #[must_use]
     pub fn wanted_volumes(&self) -> &[VolumeMount] {
@@ -335,6 +332,9 @@ impl MachineSettings {
         let mut settings = Self::new(record.terms.clone())?;
         settings.set_private_addresses(Vec::from_iter(record.private_address));
         settings.original.clone_from(&record.original);
+        for (ports, host_port) in settings.ports.iter_mut().zip(&record.host_ports) {
+            ports.prefer(*host_port);
+        }
         Ok(Self { id: Some(record.id), name: record.name.clone(), was: Some(Arc::new(record)), ..settings })
     }
 

@@ -12,7 +12,7 @@ use axum::extract::{Extension, Path, Request, State as Shared};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use control::state::JobId;
-use jobs::calls::OutputsRequest;
+use jobs::calls::{MINIMAL_QUERY, OutputsRequest};
 use jobs::keeper::{Copies, MESSAGE_BYTES_MAX};
 use jobs::payload::PAYLOAD_BYTES_MAX;
 use machines::backups::StageRequest;
@@ -52,9 +52,11 @@ pub(crate) async fn keep_outputs(
 
 /// Returns the stored outputs of task attempts.
 pub(crate) async fn read_outputs(Shared(app): Shared<App>, request: Request) -> Result<Vec<u8>, ApiError> {
+    let is_minimal = request.uri().query() == Some(MINIMAL_QUERY);
     let bytes = read_large_body(request, app.limits().body_bytes_max).await?;
     let asked: OutputsRequest = postcard::from_bytes(&bytes).map_err(|error| ApiError::bad_request(error.to_string()))?;
     let response = app.services().jobs.stored_outputs(asked).await?;
+    let response = if is_minimal { response.without_output() } else { response };
     Ok(postcard::to_vec(&response).expect("serializing plain data cannot fail"))
 }
 

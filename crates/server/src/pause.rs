@@ -2,7 +2,7 @@
 
 use ::node::NodeError;
 use api::Caller;
-use api::wire::{NameRequest, PausedAnswer, PausedMachine, ResumeRequest, Resumed, Template};
+use api::wire::{PausedAnswer, PausedMachine, ResumeRequest, Resumed, SnapshotRequest, Template};
 use axum::extract::State as Shared;
 use axum::{Extension, Json};
 use types::Name;
@@ -91,7 +91,7 @@ pub(crate) async fn resume_machine(
     path = "/v1/machines/{id}/snapshot",
     tag = "machines",
     params(("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID")),
-    request_body = NameRequest,
+    request_body = SnapshotRequest,
     responses((status = 200, description = "The template is saved", body = Template))
 )]
 pub(crate) async fn snapshot(
@@ -99,12 +99,12 @@ pub(crate) async fn snapshot(
     Extension(caller): Extension<Caller>,
     Extension(about): Extension<AuditSubject>,
     PathText(id): PathText,
-    JsonBody(request): JsonBody<NameRequest>,
+    JsonBody(request): JsonBody<SnapshotRequest>,
 ) -> Result<Json<Template>, ApiError> {
     let name = Name::parse(&request.name).map_err(NodeError::from)?;
     about.set(|| request.name);
     app.services().quotas.check_may_build(&caller, Some(name.as_str()), "save machines as templates")?;
 
-    let view = app.services().templates.snapshot(&caller, &id, name).await?;
+    let view = app.services().templates.snapshot(&caller, &id, name, request.allow_variables).await?;
     Ok(Json(app.services().templates.describe_template(&view)))
 }

@@ -257,6 +257,9 @@ impl Templates {
             let state = member.read().await?;
             check_not_a_part(&state, name)?;
         }
+        if self.local.member().is_err() {
+            crate::parts::check_not_saved(self.local.store(), name)?;
+        }
         self.remove(caller, name, is_forwarded).await
     }
 

@@ -367,6 +367,10 @@ fn real_adopted_child_has_the_id_labels_and_ports_of_its_parent() {
     assert!(page.ends_with("child\n"), "{page}");
     assert_eq!(changes(&node.json(&["diff", &parent])), ["changed /tmp/index.html", "added /work"]);
 
+    let log = node.json(&["log", &parent]);
+    let replaced = log["events"].as_array().unwrap().last().unwrap()["message"].as_str().unwrap();
+    assert_eq!(sh(&node, &only_child(&node.json(&["fork", replaced])), "cat /tmp/index.html"), "parent");
+
     // The worker still has the child's ID.
     exec(&node, &parent, "reboot -f");
     in_time("the exit is noticed under the new ID", || node.json(&["show", &parent])["machine"]["state"] == "ended");

@@ -1,4 +1,4 @@
-//! All unsafe code of this crate: system calls without a safe wrapper. Each block has a SAFETY comment.
+//! All unsafe code of this crate: system calls without a safe wrapper, and the allocator. Each block has a SAFETY comment.
 #![allow(unsafe_code)]
 
 #[cfg(feature = "guest")]
@@ -6,6 +6,8 @@ mod guest;
 pub(crate) mod interface;
 #[cfg(feature = "guest")]
 mod namespaces;
+#[cfg(feature = "guest")]
+mod wiping;
 
 #[cfg(feature = "guest")]
 pub(crate) use guest::{
@@ -14,6 +16,10 @@ pub(crate) use guest::{
 };
 #[cfg(feature = "guest")]
 pub(crate) use namespaces::{MountPlan, confine, deny_block_devices, in_namespaces, in_new_namespaces, kill, unshare_pids};
+#[cfg(feature = "guest")]
+pub use wiping::Allocator;
+#[cfg(feature = "guest")]
+pub(crate) use wiping::wipe_freed_memory;
 
 use std::io;
 
