@@ -4,7 +4,7 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use api::wire::{Lifecycle, SnapshotRequest, ResumeRequest, Resumed, Template};
+use api::wire::{Lifecycle, ResumeRequest, Resumed, SnapshotRequest, Template};
 use clap::Args;
 use types::Name;
 use types::time::milliseconds;

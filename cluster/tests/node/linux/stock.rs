@@ -129,6 +129,8 @@ fn assert_docker_like_environment(node: &Node, machine: &str) {
         ("cat /etc/resolv.conf", "nameserver 169.254.0.53"),
         ("cat /tmp/models/weights; touch /tmp/new /run/app/pid /var/lock/own", "1 2 3"),
         ("stat -fc %T /sys/fs/cgroup; stat -c %a /dev/fuse /tmp", "cgroup2fs\n666\n1777"),
+        ("cd /sys/fs/cgroup; cat cpu.max pids.max; test $(cat memory.current) -gt 0", "max 100000\nmax"),
+        ("grep -c \"^MemTotal: *$(($(cat /sys/fs/cgroup/memory.max) / 1024)) kB\" /proc/meminfo", "1"),
         ("ulimit -Sn; ulimit -Hn", "65536\n1048576"),
         ("grep signals /proc/self/limits | tr -dc '0-9 ' | xargs", "131072 131072"),
         ("cd /proc/sys; cat fs/inotify/max_user_watches kernel/threads-max user/max_user_namespaces", "524288\n262144\n131072"),
@@ -154,6 +156,10 @@ fn assert_kernel_features(node: &Node, machine: &str) {
         machine,
         "touch /acl && setfacl -m u:nobody:r /acl && ip link add br0 type bridge && ip link add veth0 type veth peer name veth1",
     );
+    // As dockerd and systemd do, enable the controllers at the root, and run a process under a limit.
+    let nest = "cd /sys/fs/cgroup && echo +cpuset +cpu +io +memory +pids >cgroup.subtree_control && mkdir inner \
+                && echo 64M >inner/memory.max && echo 0 >inner/cgroup.procs && cat /proc/self/cgroup";
+    assert_eq!(sh(node, machine, nest), "0::/inner");
     sh(node, machine, "nft 'add table nat; add chain nat out { type nat hook postrouting priority 100; masquerade; }'");
     // Check that Landlock is available: syscall 444 is `landlock_create_ruleset`, and flag 1 asks for its version.
     sh(node, machine, "perl -e 'exit(syscall(444, 0, 0, 1) < 1)'");

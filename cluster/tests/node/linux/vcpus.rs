@@ -107,8 +107,8 @@ fn real_process_whose_first_thread_has_exited_is_frozen_too() {
     install_oracle(&node, machine);
     let start = "setsid /root/oracle leaderless </dev/null >/dev/null 2>&1 & while grep -q 'State:.[^Z]' /proc/$!/status; do :; done; echo $!";
     let groups = format!("cat /proc/{}/task/*/cgroup", sh(&node, machine, start));
-    assert_eq!(sh(&node, machine, &groups), "0::/\n0::/");
-    // A merge stops processes as the gate does: by moving them out of the root group.
+    assert_eq!(sh(&node, machine, &groups), "0::/init.scope\n0::/init.scope");
+    // A merge stops processes as the gate does: by moving them out of the agent's group.
     node.json(&["merge", sibling, "--into", machine]);
     assert!(sh(&node, machine, &groups).contains("0::/farfork-programs"));
 }

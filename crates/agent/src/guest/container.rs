@@ -73,7 +73,7 @@ pub(super) fn prepare() -> io::Result<()> {
     };
     optional("/etc", fs::create_dir_all("/etc"));
     optional("/dev/mqueue", fs::create_dir_all("/dev/mqueue").and_then(|()| mount_new("mqueue", "/dev/mqueue", "")));
-    optional("cgroup2", mount_cgroups());
+    optional("cgroup2", cgroup::mount(std::env::var_os(CONTAINER_MODE).is_some()));
     for (link, target) in LINKS {
         optional(link, symlink(target, link));
     }
@@ -110,21 +110,15 @@ fn raise_kernel_limits() -> io::Result<()> {
     Ok(setrlimit(Resource::Sigpending, Rlimit { current: Some(PER_USER_MAX), maximum: Some(PER_USER_MAX) })?)
 }
 
-fn mount_cgroups() -> io::Result<()> {
-    if std::env::var_os(CONTAINER_MODE).is_none() {
-        return mount_new("cgroup2", "/sys/fs/cgroup", "");
-    }
-
-    // With `nsdelegate`, a container cannot change the limits of its own cgroup. Without `favordynmods`, each program would wait
-    // for an RCU grace period when it joins that cgroup.
-    mount_new("cgroup2", "/sys/fs/cgroup", "nsdelegate,favordynmods")?;
-    cgroup::create()
+/// Returns the size of the RAM that the kernel can allocate, which is `MemTotal`.
+fn ram_bytes() -> u64 {
+    let system = rustix::system::sysinfo();
+    system.totalram * u64::from(system.mem_unit)
 }
 
 /// Mounts /run, /dev/shm and /tmp. They share one tmpfs: the OOM killer cannot free files, so together they must not fill RAM.
 fn mount_scratch_directories() -> io::Result<()> {
-    let system = rustix::system::sysinfo();
-    let ram = system.totalram * u64::from(system.mem_unit);
+    let ram = ram_bytes();
     let size = ram.saturating_sub(RESERVED_BYTES).clamp(ram / 2, ram - ram / 8);
     fs::create_dir(STAGING)?;
     mount_new("tmpfs", STAGING, &format!("size={size}"))?;

@@ -11,11 +11,12 @@ use std::time::{Duration, Instant};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process_group};
 
+use super::container::cgroup::{self, AGENT};
 use crate::sys;
 
 const ROOT: &str = "/sys/fs/cgroup";
-/// Groups for the main process, which runs its fork hooks while the others stay frozen, and for processes of the root group,
-/// which cannot be frozen.
+/// Groups for the main process, which runs its fork hooks while the others stay frozen, and for processes of the root group
+/// and of the agent's group, which are not frozen.
 const MAIN: &str = "farfork-main";
 const PROGRAMS: &str = "farfork-programs";
 /// A process that has not stopped after this time is blocked in the kernel. It stops before it runs any more of its own code.
@@ -37,11 +38,13 @@ impl Freezer {
             return signal_all(Signal::STOP).map(|()| Self::Signals { main });
         }
         // A program may have moved every process, the agent included.
-        fs::write(root.join("cgroup.procs"), "1")?;
+        cgroup::move_agent()?;
         [MAIN, PROGRAMS].into_iter().try_for_each(|name| fs::create_dir_all(root.join(name)))?;
         let is_thawed = |group: &PathBuf| fs::read(group.join("cgroup.freeze")).is_ok_and(|state| state.starts_with(b"0"));
-        let groups = fs::read_dir(root)?.flatten().map(|entry| entry.path());
-        let groups: Vec<PathBuf> = groups.filter(|group| !group.ends_with(MAIN) && is_thawed(group)).collect();
+        // A program may have created groups below its own, which is the agent's.
+        let groups = fs::read_dir(root)?.chain(fs::read_dir(root.join(AGENT))?).flatten().map(|entry| entry.path());
+        let excepted = [root.join(MAIN), root.join(AGENT)];
+        let groups: Vec<PathBuf> = groups.filter(|group| !excepted.contains(group) && is_thawed(group)).collect();
         let open = |group: &PathBuf| File::options().write(true).open(group.join("cgroup.freeze"));
         let freezer =
             Self::Cgroups { main: open(&root.join(MAIN))?, others: groups.iter().map(open).collect::<Result<_, _>>()? };
@@ -96,7 +99,7 @@ fn set(freeze_file: &File, is_frozen: bool) -> io::Result<()> {
     }
 }
 
-/// Moves the main process's group to [`MAIN`], and the other processes of the root group to [`PROGRAMS`]. Returns whether it has
+/// Moves the main process's group to [`MAIN`], and other processes that no group freezes to [`PROGRAMS`]. Returns whether it has
 /// added any to `moved`. A process whose first thread has exited keeps reporting its old group.
 fn move_processes(main: Option<Pid>, moved: &mut BTreeSet<i32>) -> io::Result<bool> {
     let mut has_moved = false;
@@ -105,7 +108,7 @@ fn move_processes(main: Option<Pid>, moved: &mut BTreeSet<i32>) -> io::Result<bo
         let Ok(cgroups) = fs::read_to_string(format!("/proc/{pid}/cgroup")) else { continue };
         let target = match cgroups.lines().find_map(|line| line.strip_prefix("0::/")) {
             Some(cgroup) if main.map(Pid::as_raw_pid) == Some(group) => (cgroup != MAIN).then_some(MAIN),
-            Some("" | MAIN) => Some(PROGRAMS),
+            Some("" | AGENT | MAIN) => Some(PROGRAMS),
             _ => None,
         };
         match target.map(|target| fs::write(format!("{ROOT}/{target}/cgroup.procs"), pid.to_string())) {

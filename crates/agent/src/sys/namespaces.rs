@@ -57,6 +57,12 @@ pub(crate) fn unshare_pids() -> io::Result<()> {
     check(unsafe { libc::unshare(libc::CLONE_NEWPID) })
 }
 
+/// Gives this thread a cgroup namespace whose root is the cgroup that it is in.
+pub(crate) fn unshare_cgroups() -> io::Result<()> {
+    // SAFETY: the call takes only an integer, and changes neither memory nor file descriptors.
+    check(unsafe { libc::unshare(libc::CLONE_NEWCGROUP) })
+}
+
 /// Gives the program a copy of the mounts, and a cgroup namespace whose root is the cgroup that it is in.
 pub(crate) fn in_new_namespaces(command: &mut Command, plan: MountPlan) {
     let enter = move || {

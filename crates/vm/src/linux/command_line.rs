@@ -6,9 +6,11 @@ use crate::class::Class;
 /// Options for every host: the console is the serial port, and a reboot or panic resets through the keyboard controller, which
 /// stops the machine. Expedited RCU keeps unmounting and moving processes between cgroups from waiting for timer ticks.
 /// Proactive compaction would wake an idle guest twice a second, and write pages that it shares. The per-CPU lists of free pages
-/// would grow to an eighth of the memory, which the guest neither gives back nor reuses in order.
+/// would grow to an eighth of the memory, which the guest neither gives back nor reuses in order. All programs run in a cgroup,
+/// and charging the kernel's own memory to it would make starting a process a tenth slower.
 const ALWAYS: &str = "console=ttyS0 reboot=k panic=-1 tsc=reliable no_timer_check random.trust_cpu=on rcupdate.rcu_expedited=1 \
-                      sysctl.vm.compaction_proactiveness=0 sysctl.vm.percpu_pagelist_high_fraction=128";
+                      sysctl.vm.compaction_proactiveness=0 sysctl.vm.percpu_pagelist_high_fraction=128 \
+                      cgroup.memory=nokmem,nosocket";
 /// Options for hosts whose KVM emulates ring 0 (docs/guide/templates.md), which disable what the emulator does not support. The
 /// kernel sees the host's CPUID there regardless of KVM's table, so features are cleared by number: SMAP, POPCNT, MOVBE,
 /// CMPXCHG16B, the XSAVE family, RDRAND, RDSEED, ERMS, FSRM.

@@ -1,28 +1,67 @@
-//! The cgroup of a container's programs, which they see as the root of /sys/fs/cgroup.
+//! The cgroups that programs see as the root of /sys/fs/cgroup. The kernel's own root has no files for limits.
+//!
+//! ```text
+//! the kernel's root
+//! └─ farfork                the root for the agent and its programs, with the machine's limits
+//!    ├─ init.scope          the agent, and the programs that it starts
+//!    ├─ farfork-container   the root for the programs of a container of Docker's API, with its limits
+//!    └─ ...                 groups of the freezer, of the template's commands, and of programs such as dockerd
+//! ```
+//!
+//! `farfork` itself has no processes. Otherwise the kernel would not let dockerd or systemd enable controllers in it.
 
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-use super::context;
+use rustix::mount::{UnmountFlags, unmount};
+
+use super::{context, mount_new, ram_bytes};
 use crate::protocol::workload::Confinement;
 use crate::sys;
 
 const ROOT: &str = "/sys/fs/cgroup";
+/// The machine's cgroup, until it becomes the root.
+const MACHINE: &str = "/sys/fs/cgroup/farfork";
+/// The agent's cgroup. A systemd that starts in a cgroup of this name manages the parent.
+pub(in crate::guest) const AGENT: &str = "init.scope";
 const GROUP: &str = "/sys/fs/cgroup/farfork-container";
 /// The type of a cgroup v2 file system, from linux/magic.h.
 const CGROUP2_SUPER_MAGIC: rustix::fs::FsWord = 0x6367_7270;
 
-/// Creates the cgroup, with all controllers that the kernel has.
-pub(super) fn create() -> io::Result<()> {
-    let controllers = fs::read_to_string(format!("{ROOT}/cgroup.controllers"))?;
-    let enabling: Vec<String> = controllers.split_whitespace().map(|name| format!("+{name}")).collect();
-    fs::write(format!("{ROOT}/cgroup.subtree_control"), enabling.join(" "))?;
-    fs::create_dir_all(GROUP)
+/// Mounts /sys/fs/cgroup, with the machine's cgroup as its root. Call it before the agent starts a thread: all threads and
+/// programs then inherit the cgroup and the namespace, at no cost.
+pub(super) fn mount(has_container: bool) -> io::Result<()> {
+    // With `nsdelegate`, a container cannot change the limits of its own cgroup. Without `favordynmods`, each program would wait
+    // for an RCU grace period when it joins that cgroup.
+    mount_new("cgroup2", ROOT, if has_container { "nsdelegate,favordynmods" } else { "" })?;
+    create(MACHINE)?;
+
+    // The cgroup never reaches this limit, since the kernel has a part of the RAM. `cpu.max` gets no quota: one for all vCPUs
+    // would add nothing to `cpuset.cpus.effective`, but could throttle programs for the time that the host took from a vCPU.
+    let memory_max = Path::new(MACHINE).join("memory.max");
+    if memory_max.exists() {
+        fs::write(memory_max, ram_bytes().to_string())?;
+    }
+
+    // The root of a new cgroup namespace is the cgroup that its creator is in.
+    fs::write(format!("{MACHINE}/cgroup.procs"), "1")?;
+    sys::unshare_cgroups()?;
+    unmount(ROOT, UnmountFlags::DETACH)?;
+    mount_new("cgroup2", ROOT, "")?;
+    move_agent()?;
+
+    if has_container { create(GROUP) } else { Ok(()) }
 }
 
-/// Sets the limits for a run, and opens the file through which its first process joins the cgroup. Returns `None` if there are no
-/// cgroups, and the machine's size enforces all limits.
+/// Moves the agent to its cgroup.
+pub(in crate::guest) fn move_agent() -> io::Result<()> {
+    fs::create_dir_all(format!("{ROOT}/{AGENT}"))?;
+    fs::write(format!("{ROOT}/{AGENT}/cgroup.procs"), "1")
+}
+
+/// Sets a container's limits for a run, and opens the file through which its first process joins its cgroup. Returns `None` if
+/// there are no cgroups, and the machine's size enforces all limits.
 pub(in crate::guest) fn prepare(confinement: &Confinement) -> io::Result<Option<File>> {
     if !is_mounted() {
         if confinement.denies_block_devices || confinement.pids_max.is_some() {
@@ -52,14 +91,22 @@ fn is_mounted() -> bool {
     rustix::fs::statfs(ROOT).is_ok_and(|found| found.f_type == CGROUP2_SUPER_MAGIC)
 }
 
-/// Makes sure that the cgroup exists and accepts processes, which it does not if an earlier run has given it children.
+/// Makes sure that the container's cgroup exists and accepts processes, which it does not if an earlier run has given it children.
 fn reset() -> io::Result<()> {
     match fs::read_to_string(format!("{GROUP}/cgroup.subtree_control")) {
         Ok(controllers) if controllers.trim().is_empty() => return Ok(()),
         Ok(_) => remove(Path::new(GROUP))?,
         Err(_) => {}
     }
-    create()
+    create(GROUP)
+}
+
+/// Creates a child of the root, with all controllers that the kernel has.
+fn create(group: &str) -> io::Result<()> {
+    let controllers = fs::read_to_string(format!("{ROOT}/cgroup.controllers"))?;
+    let enabling: Vec<String> = controllers.split_whitespace().map(|name| format!("+{name}")).collect();
+    fs::write(format!("{ROOT}/cgroup.subtree_control"), enabling.join(" "))?;
+    fs::create_dir_all(group)
 }
 
 fn remove(group: &Path) -> io::Result<()> {
