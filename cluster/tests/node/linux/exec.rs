@@ -109,6 +109,20 @@ fn real_exec_exits_with_its_program_and_forwards_terminal_eof() {
 fn real_exec_exits_despite_background_processes() {
     let node = node_with(BASE);
     let machine = &fork(&node, BASE, 1)[0];
+
+    // Output that comes after `exec` has returned is in the logs.
+    let ways = [("pipe", &[][..]), ("terminal", &["-t"][..]), ("named", &["--name", "late"][..])];
+    for (way, flags) in ways {
+        let script = format!("trap '' HUP; (until test -e /tmp/go; do sleep 0.2; done; echo {way}-out; echo {way}-err >&2) &");
+        let said = node.cli(&[&["exec", machine], flags, &["--", "sh", "-c", &script]].concat());
+        assert_eq!(said.code, Some(0), "{way}: {said:?}");
+    }
+    sh(&node, machine, "touch /tmp/go");
+    in_time("the logs have the late output", || {
+        let logs = node.cli(&["logs", machine]).out;
+        ways.iter().all(|(way, _)| logs.contains(&format!("{way}-out")) && logs.contains(&format!("{way}-err")))
+    });
+
     // The background loop prints often but little, so neither an idle timeout nor a size limit would make `exec` return.
     const TICKS: &str = "while :; do echo tick; sleep 0.1; done & echo started";
     for terminal in [&[][..], &["-t"]] {

@@ -20,8 +20,8 @@ use rustix::net::SendFlags;
 use rustix::process::{Pid, Signal, kill_process_group};
 use vsock::VsockStream;
 
-use super::log;
-use super::streams::{Program, discard, resize, should_retry};
+use super::streams::{Program, forward_to_console, resize, should_retry};
+use super::{console, log};
 use crate::protocol::{FrameError, FromAgent, PIECE, ToAgent, encode, receive};
 
 /// Time and byte limits for forwarding output of a program's descendants after the program has exited.
@@ -72,7 +72,7 @@ impl Attached {
     }
 
     /// Forwards output to the host and input to the program until the program exits. If the host disconnects, the program keeps
-    /// running and its output is discarded, so that it does not block. `controls` has the messages from other sessions.
+    /// running and its output goes to the console. `controls` has the messages from other sessions.
     pub(super) fn relay(&mut self, stream: &mut VsockStream, controls: Option<&PipeReader>) -> Result<(), FrameError> {
         let mut lost: Option<FrameError> = None;
         // Limit the bytes that descendants may still write after the program exits. The program's own output has no limit.
@@ -121,13 +121,13 @@ impl Attached {
         }
     }
 
-    /// Discards further output on a background thread, so that processes left running by the program do not get SIGPIPE.
+    /// Forwards the further output of processes that the program has left running to the console, on a background thread.
     pub(super) fn leave_running(self) {
         let outputs: Vec<File> = self.outputs.into_iter().flatten().collect();
         if !outputs.is_empty()
-            && let Err(error) = std::thread::Builder::new().stack_size(64 << 10).spawn(move || discard(outputs))
+            && let Err(error) = std::thread::Builder::new().stack_size(64 << 10).spawn(move || forward_to_console(outputs))
         {
-            log(&format!("cannot start a thread to drain the output of background processes: {error}"));
+            log(&format!("cannot start a thread to forward the output of background processes: {error}"));
         }
     }
 
@@ -205,6 +205,8 @@ impl Attached {
             let message = if number == 0 { FromAgent::Stdout(buffer) } else { FromAgent::Stderr(buffer) };
             self.unsent = encode(&message)?;
             self.send_unsent(stream)?;
+        } else {
+            console::forward(&buffer[..count]);
         }
         Ok(others)
     }

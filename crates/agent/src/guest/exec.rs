@@ -19,7 +19,7 @@ use super::reaper::pid_of;
 use super::response::{failed, refused, respond};
 use super::streams::{Program, resize};
 use super::users::{User, user};
-use super::{Guest, lookup, variables};
+use super::{Guest, console, lookup, variables};
 use crate::protocol::{Exec, FrameError, FromAgent, ImageDefaults, MAIN_MESSAGE_MAX, PIECE, receive_pieces, send};
 use crate::sys;
 
@@ -70,7 +70,7 @@ pub(super) fn start_main(guest: &Guest, program: &Exec) -> io::Result<()> {
     }
     let user = program.user.as_deref().map(user).transpose()?;
     let command = command(guest, program, user.as_ref(), None, &Isolation::default())?;
-    let main = MainProcess::start(&guest.reaper, &guest.oom, command, console()?)?;
+    let main = MainProcess::start(&guest.reaper, &guest.oom, command, console::open()?)?;
     guest.main.set(main).map_err(|_| exists())
 }
 
@@ -134,7 +134,7 @@ pub(super) fn start_attached(guest: &Guest, program: &Exec, isolation: &Isolatio
 pub(super) fn start_detached(guest: &Guest, program: &Exec, cgroup: Option<File>) -> io::Result<i32> {
     let user = program.user.as_deref().map(user).transpose()?;
     let mut command = command(guest, program, user.as_ref(), cgroup, &Isolation::default())?;
-    let console = console()?;
+    let console = console::open()?;
     command.stdin(Stdio::null()).stdout(console.try_clone()?).stderr(console).process_group(0);
     let (child, _end) = guest.reaper.spawn(&mut command)?;
     guest.reaper.forget(pid_of(&child));
@@ -255,10 +255,6 @@ fn environment(program: &Exec, user: Option<&User>, is_image_user: bool) -> Vec<
     variables::of_machine().iter().for_each(|(name, value)| add(name, value));
     program.environment.iter().for_each(|(name, value)| add(name, value));
     all
-}
-
-fn console() -> io::Result<File> {
-    File::options().write(true).open("/dev/console")
 }
 
 /// Opens a pseudoterminal and returns the agent's end and the program's end.

@@ -16,10 +16,10 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use vsock::VsockStream;
 
 use super::history::History;
-use super::log;
 use super::programs::{Order, ProgramHandle, Programs};
 use super::reaper::Reaper;
 use super::streams::{Program, resize, should_retry, wait_for};
+use super::{console, log};
 use crate::protocol::{FromAgent, PIECE, encode};
 
 /// Number of unsent bytes at which an attached client (viewer) counts as slow. Output is not read while all viewers are slow.
@@ -276,8 +276,8 @@ impl Keeper {
         }
     }
 
-    /// Waits until all viewers have received the exit status. Keeps discarding the output of leftover processes, which a closed
-    /// pipe would kill.
+    /// Waits until all viewers have received the exit status. The output of leftover processes, which a closed pipe would kill,
+    /// goes to the console.
     fn finish(mut self) {
         let until = Instant::now() + FLUSH_TIMEOUT;
         self.program.input = None;
@@ -288,7 +288,11 @@ impl Keeper {
             }
             for source in self.wait(true, true, (!self.viewers.is_empty()).then_some(until)) {
                 match source {
-                    Source::Output(number) => drop(self.read(number)),
+                    Source::Output(number) => {
+                        if let Some(bytes) = self.read(number) {
+                            console::forward(&bytes);
+                        }
+                    }
                     Source::Viewer(number) => self.viewers[number].on_ready(),
                     Source::Wakeup => drop(self.orders()),
                     Source::End | Source::Input => {}

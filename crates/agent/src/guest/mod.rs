@@ -15,6 +15,7 @@ mod changes;
 mod commands;
 mod compare;
 mod connections;
+mod console;
 mod container;
 mod controls;
 mod copy;

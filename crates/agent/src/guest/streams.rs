@@ -9,7 +9,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::termios::Winsize;
 
-use super::log;
+use super::{console, log};
 use crate::protocol::PIECE;
 
 /// A started program and the agent's non-blocking ends of its streams.
@@ -49,13 +49,20 @@ pub(super) fn wait_for(fds: &mut [PollFd<'_>], until: Option<Instant>) -> bool {
     }
 }
 
-/// Reads and discards data from `outputs` until all writers have closed them. Closing the read ends instead would kill
+/// Forwards `outputs` to the console until all writers have closed them. Closing the read ends instead would kill
 /// background processes with SIGPIPE.
-pub(super) fn discard(mut outputs: Vec<File>) {
+pub(super) fn forward_to_console(mut outputs: Vec<File>) {
     let mut buffer = vec![0; PIECE];
     while !outputs.is_empty() {
         wait_for(&mut outputs.iter().map(|output| PollFd::new(output, PollFlags::IN)).collect::<Vec<_>>(), None);
-        outputs.retain_mut(|output| output.read(&mut buffer).map_or_else(|error| should_retry(&error), |count| count > 0));
+        outputs.retain_mut(|output| match output.read(&mut buffer) {
+            Ok(0) => false,
+            Ok(count) => {
+                console::forward(&buffer[..count]);
+                true
+            }
+            Err(error) => should_retry(&error),
+        });
     }
 }
 
