@@ -45,7 +45,7 @@ pub(crate) enum Disk {
 }
 
 /// Settings for booting and sealing a disk. They are part of the entry's key.
-#[derive(Serialize)]
+#[derive(Clone, Serialize)]
 pub(crate) struct Boot {
     memory_bytes: u64,
     #[serde(skip_serializing_if = "is_one")]
@@ -160,17 +160,8 @@ impl Build<'_> {
             let (mut built, mut warning) = (builds.boot_template(&slot.name, spec.clone()).await, None);
             if boot.is_health_optional && built.as_ref().is_err_and(|error| error.api_code() == ErrorCode::Guest) {
                 spec.warm.health_check = None;
-                let failed = std::mem::replace(&mut built, builds.boot_template(&slot.name, spec.clone()).await);
+                let failed = std::mem::replace(&mut built, builds.boot_template(&slot.name, spec).await);
                 warning = failed.err().map(|error| format!("the image's health check did not pass: {error}"));
-            }
-            // A failure of the image's own command is not fatal: the template is still useful for other commands.
-            let has_check = spec.warm.ready.is_some() || spec.warm.health_check.is_some();
-            if !has_check && built.as_ref().is_err_and(|error| error.api_code() == ErrorCode::ProgramNotStarted) {
-                spec.warm.program = None;
-                let failed = std::mem::replace(&mut built, builds.boot_template(&slot.name, spec).await).err();
-                warning = failed.map(|error| {
-                    format!("the template runs nothing, because its image's command could not be started: {error}")
-                });
             }
             match disk {
                 Disk::Of(machine) => machine.end().await,
@@ -230,10 +221,11 @@ impl Build<'_> {
             program,
             ready: start.ready.clone(),
             main: start.main.clone(),
+            unstarted: None,
         };
         let (memory_bytes, vcpus) =
             (self.options.memory_bytes.unwrap_or(api::rules::IMAGE_MEMORY_BYTES), self.options.vcpus.unwrap_or(1));
-        let is_health_optional = self.options.is_health_optional && warm.health_check.is_some() && warm.ready.is_none();
+        let is_health_optional = self.options.is_for_fork && warm.health_check.is_some() && warm.ready.is_none();
         let timeout = if is_health_optional { OPTIONAL_HEALTH_TIMEOUT } else { STAGE_TIMEOUT };
         let boot = Boot {
             is_for_steps: false,
@@ -245,7 +237,26 @@ impl Build<'_> {
             deadline: start.deadline_ms.map_or(timeout, Duration::from_millis),
             ..Boot::for_steps(memory_bytes, vcpus)
         };
-        self.reboot(&format!("start with {}", size_text(memory_bytes, vcpus)), layer, boot, is_changed.then_some(config)).await
+
+        let step = format!("start with {}", size_text(memory_bytes, vcpus));
+        let settings = is_changed.then_some(config);
+        let cause = match self.reboot(&step, layer, boot.clone(), settings).await {
+            Err(BuildError::Operation(cause)) if cause.api_code() == ErrorCode::ProgramNotStarted => cause,
+            started => return started,
+        };
+        if self.options.is_for_fork {
+            return Err(BuildError::ImageCommand(cause));
+        }
+        if boot.warm.ready.is_some() || boot.warm.health_check.is_some() {
+            return Err(BuildError::Operation(cause));
+        }
+
+        // As in Docker, such an image can be built, and can run other programs. The entry has another key, so that the cache
+        // never hides the failure.
+        self.warn(format!("the template runs nothing, because its image's command could not be started: {cause}"));
+        let mut idle = boot;
+        idle.warm.unstarted = idle.warm.program.take();
+        self.reboot(&step, layer, idle, settings).await
     }
 
     /// Returns a template with the build's sizes: the template itself if it has them, or else its disk, booted again. For

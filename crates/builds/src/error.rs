@@ -24,6 +24,9 @@ pub enum BuildError {
     /// The node or the cluster failed, for example while saving the template.
     #[error(transparent)]
     Operation(#[from] OperationError),
+    /// The command of a container image that is being forked could not be started.
+    #[error("the image's command could not be started: {0}")]
+    ImageCommand(OperationError),
     /// A request to the guest's agent failed.
     #[error(transparent)]
     Agent(AgentError),
@@ -119,6 +122,10 @@ impl BuildError {
                 (ErrorCode::Stopping, "build again once a node is neither cordoned nor draining: finished steps are cached")
             }
             Self::Fork(error) | Self::Operation(error) => return (error.api_code(), error.remedy()),
+            Self::ImageCommand(_) => (
+                ErrorCode::ProgramNotStarted,
+                "fix the image, run another program with `farfork run -d IMAGE PROGRAM`, or build a named template from it",
+            ),
             Self::At { cause, .. } | Self::Command { cause, .. } => return cause.code_and_remedy(),
             Self::Download(body) => (ErrorCode::of(&body.code).unwrap_or(ErrorCode::BuildFailed), body.remedy.as_str()),
             Self::Invalid { remedy, .. } => (ErrorCode::BuildFailed, remedy.as_str()),

@@ -115,8 +115,9 @@ pub(crate) struct Options {
     hosts: Vec<String>,
     /// Whether `RUN` steps have no network.
     no_network: bool,
-    /// Whether the result is used even if the image's health check does not pass, as a container would be.
-    is_health_optional: bool,
+    /// Whether the result is only made to be forked at once. As for a container, the image's command must then start, but its
+    /// health check need not pass.
+    is_for_fork: bool,
     /// Whether the build waits for the quota of builds, because its request has already been accepted.
     is_queued: bool,
     /// Maximum duration of the build. It is also the lifetime of the machines that run its steps.

@@ -205,7 +205,7 @@ impl Builds {
             is_described,
             hosts,
             no_network,
-            is_health_optional: name.is_none(),
+            is_for_fork: name.is_none(),
             is_queued: false,
             timeout: Some(BUILD_TIMEOUT),
         };

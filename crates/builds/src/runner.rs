@@ -159,6 +159,7 @@ impl<'a> Runner<'a> {
         warm.of_image = Some(defaults.clone());
         if let Some(command) = &recipe.start_command {
             warm.program = Some(self.login_shell(command));
+            warm.unstarted = None;
             warm.health_check = recipe.ready_command.as_ref().map(|ready| self.login_shell(ready));
         }
         match self.machine.write_file(START_FILE, &start::encode(&record)).await {

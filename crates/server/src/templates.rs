@@ -248,6 +248,9 @@ fn spec_of(request: BuildRequest) -> Result<BuildSpec, NodeError> {
         |program: &GuestProgram| ImageDefaults { directory: program.directory.clone(), user: program.user.clone() };
     let of_image = request.image.map(|GuestImage { directory, user }| ImageDefaults { directory, user });
     let of_image = of_image.or_else(|| request.program.as_ref().map(of_program));
+
+    let mut started = request.program.map(program);
+    let unstarted = if request.is_program_unstarted { started.take() } else { None };
     Ok(BuildSpec {
         kernel: kernel.into(),
         initrd: initrd.into(),
@@ -258,7 +261,7 @@ fn spec_of(request: BuildRequest) -> Result<BuildSpec, NodeError> {
         disk: disk_bytes.map(DiskSize::from_bytes).transpose().map_err(NodeError::Disk)?,
         network: request.network,
         kernel_arguments,
-        warm: WarmUp { of_image, command: warm, program: request.program.map(program), ready, health_check: None, main },
+        warm: WarmUp { of_image, command: warm, program: started, ready, health_check: None, main, unstarted },
         rules: GateRules { allow_connections: request.allow_connections, allow_secrets: request.allow_secrets },
         deadline: request.deadline_ms.map_or(STAGE_TIMEOUT, Duration::from_millis),
         is_cancelled: Default::default(),

@@ -114,13 +114,13 @@ impl super::Arguments {
 /// A new machine.
 struct Started {
     answer: Parsed<ForkAnswer>,
-    /// The command of its container image, if the template should be running that.
-    command: Vec<String>,
+    /// The command of its container image, if the image was booted without it because it could not be started.
+    unstarted: Option<Vec<String>>,
 }
 
 pub(crate) async fn run(arguments: super::Arguments, context: &Context) -> Result<ExitCode, CliError> {
     let exec = program_of(&arguments)?;
-    let Started { answer, command } = start(&arguments, exec.is_some(), context).await?;
+    let Started { answer, unstarted } = start(&arguments, exec.is_some(), context).await?;
     let child = answer.value.children.first().ok_or_else(|| usage("the node has started no machine", "retry"))?;
     child.warnings.iter().for_each(|warning| stderr_line!("warning: {}", printable(warning)));
     let (id, is_removed) = (child.id, arguments.one.rm);
@@ -128,9 +128,16 @@ pub(crate) async fn run(arguments: super::Arguments, context: &Context) -> Resul
         let id = id.to_string();
         let exec = match exec {
             Some(exec) => exec,
-            None if command.is_empty() || !is_idle(&id, context).await? => return Ok(ExitCode::SUCCESS),
-            // The build could not start the command, and may have come from the cache. Another attempt gives the cause.
-            None => Exec { arguments: command, is_detached: true, ..Exec::default() },
+            None => {
+                let command = match unstarted {
+                    Some(command) => Some(command),
+                    None => recorded_unstarted(&id, context).await?,
+                };
+                let Some(command) = command else { return Ok(ExitCode::SUCCESS) };
+
+                // Another attempt gives the exit code, or succeeds if the machine's volumes have what was missing.
+                Exec { arguments: command, is_detached: true, ..Exec::default() }
+            }
         };
         exec::execute(&id, exec, guest::connect(&id, context).await?.has_image_defaults().await?, context).await
     };
@@ -227,18 +234,23 @@ async fn fork(source: &str, arguments: &super::Arguments, has_program: bool, con
     let name = arguments.name.as_deref().map(new_machine).transpose();
     let name = name.map_err(|why| usage(&format!("invalid --name: {why}"), "choose another name"))?;
     let sizes = Sizes { memory_bytes: arguments.ram, vcpus: arguments.vcpus, disk_bytes: arguments.disk };
-    let mut command = Vec::new();
+    let mut unstarted = None;
     let template = match builds::request_for(source, sizes).await? {
         None => source.to_owned(),
         Some(mut request) => {
             // The program replaces the image's command.
             request.start.no_command = has_program && builds::is_image(source);
             let verbosity = if arguments.quiet { Verbosity::Quiet } else { Verbosity::Spinner };
-            let built = builds::run(&context.client, &request, None, verbosity).await?;
-            if let Some(config) = built.config.filter(|_| !has_program && builds::is_image(source)) {
-                command = serde_json::from_value::<dockerfile::Config>(config).unwrap_or_default().command();
+            match builds::run(&context.client, &request, None, verbosity).await {
+                Err(error) if builds::is_image(source) && error.body().is_one_of(&[ErrorCode::ProgramNotStarted]) => {
+                    request.start.no_command = true;
+                    let built = builds::run(&context.client, &request, None, verbosity).await?;
+                    let config = serde_json::from_value::<dockerfile::Config>(built.config.unwrap_or_default());
+                    unstarted = Some(config.map_err(|_| error)?.command());
+                    built.template
+                }
+                built => built?.template,
             }
-            built.template
         }
     };
     let mut terms = Terms {
@@ -262,15 +274,23 @@ async fn fork(source: &str, arguments: &super::Arguments, has_program: bool, con
         ..ForkRequest::of(ForkSource::Template(template))
     };
     let answer = context.client.fork(&request).await?;
-    Ok(Started { answer, command })
+    Ok(Started { answer, unstarted })
 }
 
-/// Returns whether a machine's template has recorded that it does not run its image's command.
-async fn is_idle(id: &str, context: &Context) -> Result<bool, CliError> {
-    let mut agent = guest::connect(id, context).await?;
+/// Returns the command of a machine's container image, if the build of its template has recorded that it could not start that.
+async fn recorded_unstarted(id: &str, context: &Context) -> Result<Option<Vec<String>>, CliError> {
+    let mut agent = match guest::connect(id, context).await {
+        // A snapshot of a built-in guest has no agent.
+        Err(error) if error.body().is_one_of(&[ErrorCode::NotReady]) => return Ok(None),
+        connected => connected?,
+    };
+    if !agent.capabilities().await?.builds {
+        return Ok(None);
+    }
+
     match agent.round_trip(&file_request("0", START_FILE, FileOperation::Read)).await {
         // A full disk has no such record.
-        Err(guest::GuestError::Failed(_)) => return Ok(false),
+        Err(guest::GuestError::Failed(_)) => return Ok(None),
         opened => opened?,
     };
 
@@ -281,7 +301,9 @@ async fn is_idle(id: &str, context: &Context) -> Result<bool, CliError> {
         }
         bytes.extend(piece);
     }
-    Ok(serde_json::from_slice::<serde_json::Value>(&bytes).is_ok_and(|record| record["program"].is_null()))
+
+    let record = serde_json::from_slice::<serde_json::Value>(&bytes).unwrap_or_default();
+    Ok(serde_json::from_value(record["unstarted"]["arguments"].clone()).ok())
 }
 
 async fn renew(id: MachineId, context: &Context) -> ! {

@@ -306,8 +306,9 @@ async fn build(build: Build, context: &Context) -> Result<(), CliError> {
         network: build.network,
         kernel_arguments: build.kernel_arguments,
         warm: build.warm,
-        image: image.clone().filter(|_| program.is_none()),
+        image: image.filter(|_| program.is_none()),
         program,
+        is_program_unstarted: false,
         ready: build.ready,
         main: build.main,
         allow_secrets: build.allow_secrets,
@@ -318,7 +319,7 @@ async fn build(build: Build, context: &Context) -> Result<(), CliError> {
     let answer = match follow(&request, context).await {
         // A failure of the container image's own command is not fatal: the template is still useful for `farfork exec`.
         Err(error) if request.ready.is_none() && is_program_failure(&error) => {
-            let answer = follow(&BuildRequest { program: None, image, ..request }, context).await?;
+            let answer = follow(&BuildRequest { is_program_unstarted: true, ..request }, context).await?;
             let said = format!("warning: {name} runs nothing, because its image's command could not be started: {error}");
             stderr_line!("{}", printable(&said));
             answer

@@ -44,11 +44,19 @@ fn real_container_image_is_run_built_on_and_named_as_in_docker() {
     let missing = node.cli(&["run", "--rm", "team-7/grader", "true"]);
     assert!(missing.code == Some(125) && missing.err.contains("write docker://team-7/grader"), "{missing:?}");
 
-    // The second time, the template comes from the cache.
+    // An image whose command cannot start can be built, but not started. Later commands find the cache entries of earlier ones.
     let broken = images.push("broken", "one", json!({"Cmd": ["/no/such/server"]}));
-    for _ in 0..2 {
-        let said = node.cli(&["run", "-d", "--ram", "128MiB", &broken]);
-        assert!(said.code == Some(127) && said.out.is_empty() && said.err.contains("/no/such/server"), "{said:?}");
+    fs::write(work.path().join("Dockerfile"), format!("FROM {broken}\n")).unwrap();
+    run(&["build", "-t", "broken", "--ram", "128MiB", "."]);
+    let url = format!("docker://{broken}");
+    let starts: [(&[&str], i32); 3] = [
+        (&["run", "-d", "--ram", "128MiB", &broken], 127),
+        (&["fork", "--ram", "128MiB", &url], 4),
+        (&["run", "-d", "broken"], 127),
+    ];
+    for (line, code) in starts {
+        let said = node.cli(line);
+        assert!(said.code == Some(code) && said.out.is_empty() && said.err.contains("/no/such/server"), "{line:?}: {said:?}");
     }
     assert!(node.machines().is_empty());
 

@@ -159,6 +159,10 @@ fn missing_entrypoint_builds_an_idle_template() {
     let built = build(&["files"]);
     assert_eq!(built.code, Some(0), "{built:?}");
     assert!(built.err.contains("warning: files runs nothing"), "{built:?}");
+    let detached = node.cli(&["run", "-d", "files"]);
+    assert!(detached.code == Some(127) && detached.out.is_empty() && detached.err.contains("/none"), "{detached:?}");
+    assert!(node.machines().is_empty());
+
     // With `--ready`, the build fails if the image's command cannot run.
     let refused = build(&["waits", "--ready", "true"]);
     assert!(refused.code == Some(4) && refused.err.contains("--warm"), "{refused:?}");

@@ -93,6 +93,10 @@ pub struct BuildRequest {
     /// Program that is left running in the guest, such as the one that a container of this root file system would run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub program: Option<GuestProgram>,
+    /// Whether `program` is only recorded, because an earlier build could not start it; `false` by default. `farfork run -d` then
+    /// tries to start it in the new machine.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_program_unstarted: bool,
     /// User and working directory that the image of the root file system names for its programs; those of `program` by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<GuestImage>,

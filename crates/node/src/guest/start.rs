@@ -27,6 +27,8 @@ struct Record {
     ready: Option<String>,
     health_check: Option<Program>,
     main: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    unstarted: Option<Program>,
     network: bool,
 }
 
@@ -61,7 +63,7 @@ impl Program {
 /// Never: the record is plain data.
 #[must_use]
 pub fn encode(start: &Start) -> Vec<u8> {
-    let WarmUp { of_image, command, program, ready, health_check, main } = start.warm.clone();
+    let WarmUp { of_image, command, program, ready, health_check, main, unstarted } = start.warm.clone();
     let record = Record {
         format: FORMAT,
         image: of_image.map(|ImageDefaults { directory, user }| Program::of(Exec { directory, user, ..Exec::default() })),
@@ -70,6 +72,7 @@ pub fn encode(start: &Start) -> Vec<u8> {
         ready,
         health_check: health_check.map(Program::of),
         main,
+        unstarted: unstarted.map(Program::of),
         network: start.network,
     };
     serde_json::to_vec(&record).expect("serializing plain data cannot fail")
@@ -86,6 +89,7 @@ pub fn decode(bytes: &[u8]) -> Option<Start> {
         ready: record.ready,
         health_check: record.health_check.map(Program::into_exec),
         main: record.main,
+        unstarted: record.unstarted.map(Program::into_exec),
     };
     Some(Start { warm, network: record.network })
 }

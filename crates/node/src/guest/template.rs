@@ -77,6 +77,9 @@ pub struct WarmUp {
     pub health_check: Option<Exec>,
     /// The main process, which serves requests in children.
     pub main: Option<String>,
+    /// The container image's command, if it could not be started. It is only recorded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unstarted: Option<Exec>,
 }
 
 impl WarmUp {
