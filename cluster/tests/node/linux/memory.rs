@@ -90,25 +90,35 @@ fn real_memory_limit_holds_across_pauses_and_moves() {
         )
     };
 
-    for is_moved in [false, true] {
+    // Each schedule says whether the even and the odd rounds end with a move or with a pause. The first fails if either starts
+    // the limit again.
+    let schedules = [[false, true], [false, false], [true, true]];
+    for schedule in &schedules[..usize::try_from(vm::harness::count(1, 3)).unwrap()] {
         let [modest, greedy] =
             [(); 2].map(|()| only_child(&node.json(&["fork", ROOMY.name, "--memory-limit=32MiB", "--on=node-0"])));
-        let renew = |machine: &str, round: usize| match is_moved {
-            true => node.cli(&["move", machine, "--on", &format!("node-{}", (round + 1) % 2)]),
-            false => [node.cli(&["pause", machine]), node.cli(&["resume", machine])].into_iter().next_back().unwrap(),
+        let renew = |machine: &str, round: usize| {
+            let moves = (0..=round).filter(|round| schedule[round % 2]).count();
+            let on = format!("--on=node-{}", moves % 2);
+            if schedule[round % 2] {
+                return node.cli(&["move", machine, &on]);
+            }
+            node.cli(&["pause", machine]);
+            node.cli(&["resume", machine, &on])
         };
 
         // Each round writes 12 MiB: to a new file in one machine, and to the same file in the other.
         let end = (0..12).find(|round| write(&greedy, *round).code != Some(0) || renew(&greedy, *round).code != Some(0));
-        assert!(end.is_some_and(|round| round >= 2), "moved: {is_moved}; ended in round {end:?}");
+        assert!(end.is_some_and(|round| round >= 2), "{schedule:?} ended in round {end:?}");
         in_time("the machine is killed", || node.cli(&["show", &greedy]).out.contains("OOM"));
         for round in 0..=end.unwrap() {
-            assert_eq!((write(&modest, 0).code, renew(&modest, round).code), (Some(0), Some(0)), "moved: {is_moved}");
+            assert_eq!((write(&modest, 0).code, renew(&modest, round).code), (Some(0), Some(0)), "{schedule:?}, round {round}");
         }
 
         super::sh(node, &modest, "echo before >/dev/console");
         node.json(&["checkpoint", &modest]);
-        assert_eq!(renew(&modest, end.unwrap() + 1).code, Some(0));
+        for round in [end.unwrap() + 1, end.unwrap() + 2] {
+            assert_eq!(renew(&modest, round).code, Some(0));
+        }
         node.json(&["rollback", &modest]);
         super::sh(node, &modest, "echo after >/dev/console");
         in_time("the console has both lines", || node.cli(&["logs", &modest]).out.ends_with("before\nafter\n"));
