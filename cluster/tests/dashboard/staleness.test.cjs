@@ -39,6 +39,9 @@ class Relay {
   }
 }
 
+/** Declares a long case of a behaviour that another test checks too. Only `make soak` runs it. */
+const longTest = process.env.FARFORK_COUNT === "full" ? test : test.skip;
+
 const relay = new Relay();
 /** `middle` is a branch of `top`, and `c` is a branch of `middle`. */
 let stage, top, middle, leaf;
@@ -57,8 +60,8 @@ before(async () => {
 });
 after(() => (relay.stop(), stage.stop()));
 
-for (const fault of ["stop", "hang"]) {
-  test(`everything is marked as out of date during a ${fault} of the page's node, and no longer`, async (t) => {
+for (const [fault, declare] of Object.entries({ stop: longTest, hang: test })) {
+  declare(`everything is marked as out of date during a ${fault} of the page's node, and no longer`, async (t) => {
     const page = await stage.open(t, "nodes");
     t.after(() => relay.start());
     await see(page, ".totals", /3 of 3.*Running machines3/);
@@ -172,7 +175,7 @@ test("the tabs of a machine follow its files and its history", async (t) => {
   await see(page, ".diff", "0 changes under /usr");
 });
 
-test("a shell that a pause has cut off ends with its panel", async (t) => {
+longTest("a shell that a pause has cut off ends with its panel", async (t) => {
   const isSleeping = async () => (await sh(leaf, "pidof sleep; true")) !== "";
   const page = await stage.open(t, `machines/${leaf}`);
   await openTab(page, "Terminal");
@@ -191,7 +194,7 @@ test("a shell that a pause has cut off ends with its panel", async (t) => {
   }
 });
 
-test("the time of a fork outlasts a pause, a rollback and an adoption", async (t) => {
+longTest("the time of a fork outlasts a pause, a rollback and an adoption", async (t) => {
   const page = await stage.open(t, `machines/${top}`);
   const readyTimes = async () => {
     const places = [rowOf(page, top).locator(".figure"), page.locator("[data-key='Ready in'] dd")];
@@ -212,7 +215,7 @@ test("the time of a fork outlasts a pause, a rollback and an adoption", async (t
   assert.deepEqual(await readyTimes(), original);
 });
 
-test("the fork of a snapshot is not counted as a branch", async (t) => {
+longTest("the fork of a snapshot is not counted as a branch", async (t) => {
   await cli("snapshot", top, "of-top");
   const page = await stage.open(t, "latency");
   const counts = page.locator(".halves [data-key=Count] dd");
@@ -223,7 +226,7 @@ test("the fork of a snapshot is not counted as a branch", async (t) => {
   await see(page, ".halves", new RegExp(`Count${forks + 1}p50.*Count${branches}p50`));
 });
 
-test("a paused machine keeps its place in the tree, and its details after a kill", async (t) => {
+longTest("a paused machine keeps its place in the tree, and its details after a kill", async (t) => {
   await cli("pause", middle);
   const page = await stage.open(t, `machines/${middle}`);
   await see(page, ".details", /Parenttop.*is paused/);
