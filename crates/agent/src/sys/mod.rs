@@ -15,13 +15,13 @@ pub(crate) use guest::{
     notify_on_signals, open_by_handle, remove_partition, reseed, resize_ext4, thaw, with_terminal,
 };
 #[cfg(feature = "guest")]
-pub use wiping::Allocator;
-#[cfg(feature = "guest")]
-pub(crate) use wiping::wipe_freed_memory;
-#[cfg(feature = "guest")]
 pub(crate) use namespaces::{
     MountPlan, confine, deny_block_devices, in_namespaces, in_new_namespaces, kill, unshare_cgroups, unshare_pids,
 };
+#[cfg(feature = "guest")]
+pub use wiping::Allocator;
+#[cfg(feature = "guest")]
+pub(crate) use wiping::wipe_freed_memory;
 
 use std::io;
 
