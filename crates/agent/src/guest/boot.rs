@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use rustix::mount::{MountFlags, mount, mount_move, mount_remount};
 
 use super::container::{self, context, mount_new};
+use super::random::hooks::RUNTIME;
 use super::{log, trust};
 use crate::protocol::GROW_ROOT;
 use crate::sys;
@@ -21,9 +22,8 @@ const DISK: &str = "/dev/vda";
 const ROOT_OPTIONS: &CStr = c"noinit_itable,discard";
 /// The kernel modules in the initial RAM disk.
 const MODULES: &str = "/modules";
-/// Location of the Python and Node.js main processes in the initial RAM disk, and where they are installed.
+/// Location of the Python and Node.js main processes and hooks in the initial RAM disk.
 const RUNTIME_SOURCE: &str = "/runtime";
-pub(super) const RUNTIME: &str = "/usr/lib/farfork";
 /// Maximum time to wait for the disk to appear.
 const DISK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Granularity of disk sizes, in bytes. If the disk exceeds the file system by less than this, the file system is not grown.

@@ -11,10 +11,11 @@ use std::time::{Duration, Instant};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use super::container::cgroup::{self, AGENT};
 use crate::sys;
 
 const ROOT: &str = "/sys/fs/cgroup";
+/// The agent's cgroup. A systemd that starts in a cgroup of this name manages the parent.
+const AGENT: &str = "init.scope";
 /// Groups for the main process, which runs its fork hooks while the others stay frozen, and for processes of the root group
 /// and of the agent's group, which are not frozen.
 const MAIN: &str = "farfork-main";
@@ -38,7 +39,7 @@ impl Freezer {
             return signal_all(Signal::STOP).map(|()| Self::Signals { main });
         }
         // A program may have moved every process, the agent included.
-        cgroup::move_agent()?;
+        move_agent()?;
         [MAIN, PROGRAMS].into_iter().try_for_each(|name| fs::create_dir_all(root.join(name)))?;
         let is_thawed = |group: &PathBuf| fs::read(group.join("cgroup.freeze")).is_ok_and(|state| state.starts_with(b"0"));
         // A program may have created groups below its own, which is the agent's.
@@ -89,6 +90,12 @@ impl Freezer {
             Self::Signals { .. } => signal_all(if is_frozen { Signal::STOP } else { Signal::CONT }),
         }
     }
+}
+
+/// Moves the agent to its cgroup.
+pub(super) fn move_agent() -> io::Result<()> {
+    fs::create_dir_all(format!("{ROOT}/{AGENT}"))?;
+    fs::write(format!("{ROOT}/{AGENT}/cgroup.procs"), "1")
 }
 
 fn set(freeze_file: &File, is_frozen: bool) -> io::Result<()> {

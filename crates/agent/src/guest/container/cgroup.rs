@@ -17,14 +17,13 @@ use std::path::Path;
 use rustix::mount::{UnmountFlags, unmount};
 
 use super::{context, mount_new, ram_bytes};
+use crate::guest::freezer::move_agent;
 use crate::protocol::workload::Confinement;
 use crate::sys;
 
 const ROOT: &str = "/sys/fs/cgroup";
 /// The machine's cgroup, until it becomes the root.
 const MACHINE: &str = "/sys/fs/cgroup/farfork";
-/// The agent's cgroup. A systemd that starts in a cgroup of this name manages the parent.
-pub(in crate::guest) const AGENT: &str = "init.scope";
 const GROUP: &str = "/sys/fs/cgroup/farfork-container";
 /// The type of a cgroup v2 file system, from linux/magic.h.
 const CGROUP2_SUPER_MAGIC: rustix::fs::FsWord = 0x6367_7270;
@@ -52,12 +51,6 @@ pub(super) fn mount(has_container: bool) -> io::Result<()> {
     move_agent()?;
 
     if has_container { create(GROUP) } else { Ok(()) }
-}
-
-/// Moves the agent to its cgroup.
-pub(in crate::guest) fn move_agent() -> io::Result<()> {
-    fs::create_dir_all(format!("{ROOT}/{AGENT}"))?;
-    fs::write(format!("{ROOT}/{AGENT}/cgroup.procs"), "1")
 }
 
 /// Sets a container's limits for a run, and opens the file through which its first process joins its cgroup. Returns `None` if

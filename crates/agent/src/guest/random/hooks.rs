@@ -13,9 +13,10 @@ use parking_lot::Mutex;
 use rustix::process::{Pid, Signal};
 
 use crate::build::BUILD_MODE;
-use crate::guest::boot::RUNTIME;
 use crate::guest::variables;
 
+/// The directory of the hooks and the main programs.
+pub(in crate::guest) const RUNTIME: &str = "/usr/lib/farfork";
 /// Directories in which version managers keep installations that need not be on the `PATH`.
 const INSTALLATIONS: [&str; 4] = ["/opt", "/root/.local/share/uv/python", "/root/.nvm/versions/node", "/root/.pyenv/versions"];
 /// Python caches the compiled hook here, where that is no change of the disk.
