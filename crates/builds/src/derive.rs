@@ -3,8 +3,10 @@
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
+use agent::build::START_FILE;
 use agent::protocol::GateRules;
 use node::engine::{EngineError, ErrorKind};
+use node::guest::start;
 use node::guest::template::{Parent, WarmUp, close_gate, warm_up};
 use node::registry::{Exit, Machine};
 use node::service::Machines;
@@ -43,6 +45,16 @@ impl Build<'_> {
         self.track().await?;
         let child = self.fork_template(&base, name, if network { Network::Required } else { Network::None }).await?;
         let id = child.id;
+
+        // Otherwise `run` would try the base's command, and fail, although this template starts its own programs.
+        if let Ok(bytes) = child.read_file(START_FILE).await
+            && let Some(mut record) = start::decode(&bytes)
+            && record.warm.unstarted.take().is_some()
+            && let Err(error) = child.write_file(START_FILE, &start::encode(&record)).await
+        {
+            tracing::debug!(%error, "cannot update the record of a derived template's programs");
+        }
+
         let sealing = self.builds.local.host().run_mutating(move |service: &Service| {
             let machine = BuildMachine { machines: service.machines(), id };
             warm_up(&machine, &warm, deadline)?;

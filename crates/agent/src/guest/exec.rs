@@ -198,10 +198,11 @@ fn command(
     // from /etc/passwd.
     let is_image_user = guest.of_image().is_some_and(|image| image.user == program.user);
     let mut environment = environment(program, user, is_image_user);
+    let is_in_template = guest.machine.lock().is_none();
     guest.trust.add_variables(&mut environment);
-    guest.random.hooks.add_to(&mut environment);
+    guest.random.hooks.add_to(&mut environment, is_in_template);
     // Set `HOSTNAME` only after a fork. A program started in a template would keep the template's hostname in every child.
-    if guest.machine.lock().is_some() {
+    if !is_in_template {
         environment.insert(0, ("HOSTNAME".to_owned(), rustix::system::uname().nodename().to_string_lossy().into_owned()));
     }
     let directory = program.directory.as_deref().unwrap_or("/");

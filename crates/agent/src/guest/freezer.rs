@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -134,6 +134,37 @@ pub(super) fn processes() -> impl Iterator<Item = (i32, i32)> {
     // Most are kernel threads, which this system call tells apart far more cheaply than their `stat` file.
     pids.filter(|pid| sys::has_process_group(*pid))
         .filter_map(|pid| Some((pid, group_in(&fs::read(format!("/proc/{pid}/stat")).ok()?)?)))
+}
+
+/// A thread of the agent or of a program.
+#[derive(Clone, Copy)]
+pub(super) struct Thread {
+    pub(super) process: i32,
+    pub(super) id: i32,
+}
+
+/// Returns the threads of the agent and of all its descendants. This costs less than [`processes`] while those are few, since it
+/// skips the kernel's threads. It may miss a process whose parent exits meanwhile.
+pub(super) fn threads() -> Vec<Thread> {
+    let mut threads = Vec::new();
+    let mut pending = vec![1];
+    while let Some(process) = pending.pop() {
+        let entries = fs::read_dir(format!("/proc/{process}/task")).into_iter().flatten().flatten();
+        for id in entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()) {
+            threads.push(Thread { process, id });
+
+            let children = read_briefly(&format!("/proc/{process}/task/{id}/children")).unwrap_or_default();
+            pending.extend(children.split_whitespace().filter_map(|child| child.parse::<i32>().ok()));
+        }
+    }
+    threads
+}
+
+/// Reads a file of /proc, without asking for its size, which is always 0.
+pub(super) fn read_briefly(path: &str) -> io::Result<String> {
+    let mut text = String::with_capacity(256);
+    File::open(path)?.take(u64::MAX).read_to_string(&mut text)?;
+    Ok(text)
 }
 
 /// Reads a file of `/proc/PID` that describes the process's memory. Once the first thread has exited, only the others have it.

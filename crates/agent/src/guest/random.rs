@@ -12,11 +12,12 @@ use std::io;
 
 use parking_lot::Mutex;
 use rustix::io::Errno;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, getpgid, kill_process};
 
-use super::freezer::{processes, read_of_process};
+use super::freezer::{read_of_process, threads};
 use super::main_process::MainProcess;
 use super::{Guest, log};
+use crate::build::BUILD_MODE;
 
 /// The start of the paths of the main programs that every guest has.
 const MAIN_PROGRAMS: &[u8] = b"/usr/lib/farfork/main.";
@@ -32,7 +33,9 @@ pub(super) struct Random {
 /// Prepares the processes, which must be stopped, for forks.
 pub(super) fn prepare(guest: &Guest) {
     // Otherwise the first program of each fork would search for the interpreters that the template has installed.
-    guest.random.hooks.install();
+    if std::env::var_os(BUILD_MODE).is_none() {
+        guest.random.hooks.install();
+    }
 
     let programs = programs(guest);
     for pid in &programs {
@@ -78,12 +81,13 @@ fn has_exited(error: &io::Error) -> bool {
 
 /// Lists all processes except the main process, and the workers that it signals itself.
 fn programs(guest: &Guest) -> Vec<Pid> {
-    let main = guest.main.get().map(MainProcess::group).map(Pid::as_raw_pid);
-    let runs_main_program = |pid: i32| {
-        let arguments = read_of_process(pid, "cmdline");
+    let main = guest.main.get().map(MainProcess::group);
+    let runs_main_program = |pid: Pid| {
+        let arguments = read_of_process(pid.as_raw_pid(), "cmdline");
         arguments.split(|byte| *byte == 0).any(|argument| argument.starts_with(MAIN_PROGRAMS))
     };
-    let is_main = |pid: i32, group: i32| Some(pid) == main || (Some(group) == main && runs_main_program(pid));
+    let is_main = |pid: Pid| Some(pid) == main || (main.is_some() && getpgid(Some(pid)).ok() == main && runs_main_program(pid));
 
-    processes().filter(|(pid, group)| !is_main(*pid, *group)).filter_map(|(pid, _)| Pid::from_raw(pid)).collect()
+    let leaders = threads().into_iter().filter(|thread| thread.id == thread.process && thread.process != 1);
+    leaders.filter_map(|thread| Pid::from_raw(thread.process)).filter(|pid| !is_main(*pid)).collect()
 }

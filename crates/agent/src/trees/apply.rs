@@ -11,7 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, FileExt, PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, CWD, FileType, Mode, RenameFlags, Timespec, Timestamps, UTIME_OMIT, XattrFlags};
+use rustix::fs::{AtFlags, CWD, FileType, Mode, RenameFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT, XattrFlags};
 
 use super::filter::STAGING;
 use super::tree::{Node, Step, TreePath, at, is_valid, volume_of};
@@ -109,7 +109,13 @@ impl Transaction {
             let staging = self.create_staging(volume)?;
             let Some(new) = &step.new else { continue };
             let content = step.content.map(|number| (staging.join(number.to_string()), prepared.insert(number)));
-            prepare(&staging.join(format!("new-{index}")), new, content).map_err(|error| at(&step.path, error))?;
+            let location = staging.join(format!("new-{index}"));
+            prepare(&location, new, content).map_err(|error| at(&step.path, error))?;
+
+            // With the time of the edit, `make` would take what the target has built since then for current.
+            if step.old.is_some() && is_edited(new) {
+                set_modified(&location, Timespec { tv_sec: 0, tv_nsec: UTIME_NOW }).map_err(|error| at(&step.path, error))?;
+            }
         }
         let mut undo = Vec::new();
         let Err(error) = self.swap(&steps, &mut undo) else { return Ok(()) };
@@ -162,7 +168,7 @@ impl Transaction {
         // The entries of the new directories have changed their times.
         for step in steps.iter().filter(|step| is_replaced(step)) {
             if let Some(new) = step.new.as_ref().filter(|new| new.is_directory()) {
-                set_modified(&location(step), new).map_err(|error| at(&step.path, error))?;
+                set_modified(&location(step), modified_of(new)).map_err(|error| at(&step.path, error))?;
             }
         }
         Ok(())
@@ -197,15 +203,22 @@ fn prepare(location: &Path, node: &Node, content: Option<(PathBuf, bool)>) -> io
     }
 
     set_metadata(location, &Node::default(), node)?;
-    set_modified(location, node)
+    set_modified(location, modified_of(node))
 }
 
-fn set_modified(location: &Path, node: &Node) -> io::Result<()> {
+fn modified_of(node: &Node) -> Timespec {
     let (seconds, nanoseconds) = node.times[0];
-    let times = Timestamps {
-        last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT },
-        last_modification: Timespec { tv_sec: seconds, tv_nsec: nanoseconds.into() },
-    };
+    Timespec { tv_sec: seconds, tv_nsec: nanoseconds.into() }
+}
+
+/// Whether a regular file has the time of its last write, rather than one that a program has chosen.
+fn is_edited(node: &Node) -> bool {
+    let [(modified, _), (changed, _)] = node.times;
+    node.kind() == FileType::RegularFile && modified.abs_diff(changed) <= 1
+}
+
+fn set_modified(location: &Path, time: Timespec) -> io::Result<()> {
+    let times = Timestamps { last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT }, last_modification: time };
     Ok(rustix::fs::utimensat(CWD, location, &times, AtFlags::SYMLINK_NOFOLLOW)?)
 }
 

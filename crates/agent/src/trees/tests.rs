@@ -468,6 +468,19 @@ fn merged_files_keep_the_time_of_the_source_unless_their_lines_are_merged() {
 }
 
 #[test]
+fn edited_file_is_newer_than_what_the_target_has_built_since() {
+    let base = files(&[("/source", "1")]);
+    let sides = Sides::new([&base, &base, &files(&[("/source", "22")])]);
+    let modified = |name: &str| sides.roots[1].join(name).metadata().unwrap().modified().unwrap();
+
+    // The clock of files advances in ticks of up to 10 ms.
+    std::thread::sleep(std::time::Duration::from_millis(20));
+    fs::write(sides.roots[1].join("built"), "").unwrap();
+    assert!(sides.merge(None).is_empty());
+    assert!(modified("source") >= modified("built"));
+}
+
+#[test]
 fn new_hard_link_to_an_unchanged_file_stays_a_link() {
     let base = files(&[("/a", "1")]);
     let sides = Sides::new([&base, &base, &base]);

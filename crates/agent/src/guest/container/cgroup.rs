@@ -16,7 +16,7 @@ use std::path::Path;
 
 use rustix::mount::{UnmountFlags, unmount};
 
-use super::{context, mount_new, ram_bytes};
+use super::{CONTAINER_MODE, context, mount_new, ram_bytes};
 use crate::guest::freezer::move_agent;
 use crate::protocol::workload::Confinement;
 use crate::sys;
@@ -94,10 +94,12 @@ fn reset() -> io::Result<()> {
     create(GROUP)
 }
 
-/// Creates a child of the root, with all controllers that the kernel has.
+/// Creates a child of the root, with the controllers that the kernel has.
 fn create(group: &str) -> io::Result<()> {
     let controllers = fs::read_to_string(format!("{ROOT}/cgroup.controllers"))?;
-    let enabling: Vec<String> = controllers.split_whitespace().map(|name| format!("+{name}")).collect();
+    // Without a container, nothing limits I/O, and accounting for it would slow down every fork.
+    let is_wanted = |name: &&str| *name != "io" || std::env::var_os(CONTAINER_MODE).is_some();
+    let enabling: Vec<String> = controllers.split_whitespace().filter(is_wanted).map(|name| format!("+{name}")).collect();
     fs::write(format!("{ROOT}/cgroup.subtree_control"), enabling.join(" "))?;
     fs::create_dir_all(group)
 }

@@ -17,8 +17,8 @@ use crate::guest::variables;
 
 /// The directory of the hooks and the main programs.
 pub(in crate::guest) const RUNTIME: &str = "/usr/lib/farfork";
-/// Directories in which version managers keep installations that need not be on the `PATH`.
-const INSTALLATIONS: [&str; 4] = ["/opt", "/root/.local/share/uv/python", "/root/.nvm/versions/node", "/root/.pyenv/versions"];
+/// The directories below a home in which version managers keep installations, which need not be on the `PATH`.
+const INSTALLATIONS: [&str; 3] = [".local/share/uv/python", ".nvm/versions/node", ".pyenv/versions"];
 /// Python caches the compiled hook here, where that is no change of the disk.
 const BYTECODE: &str = "/dev/.farfork-bytecode";
 /// The search for interpreters is repeated once the disk has this many files more or fewer.
@@ -35,24 +35,32 @@ struct Search {
 }
 
 impl Hooks {
-    /// Prepares the start of a program with this environment, in which the last entry of a name counts.
-    pub(in crate::guest) fn add_to(&self, environment: &mut Vec<(String, String)>) {
-        if !self.install() {
+    /// Prepares the start of a program with this environment, in which the last entry of a name counts. A template's command may
+    /// install the Node.js that it starts, so `is_in_template` stands for one.
+    pub(in crate::guest) fn add_to(&self, environment: &mut Vec<(String, String)>, is_in_template: bool) {
+        // The steps of a Dockerfile are never forked.
+        if std::env::var_os(BUILD_MODE).is_some() {
             return;
         }
+        let has_node = self.install();
+        let given = |name: &str| environment.iter().rfind(|(other, _)| other == name).map_or("", |(_, value)| value);
+        let options = format!("--require={RUNTIME}/reseed.js {}", given("NODE_OPTIONS"));
 
-        let given = environment.iter().rfind(|(name, _)| name == "NODE_OPTIONS").map_or("", |(_, value)| value);
-        let options = format!("--require={RUNTIME}/reseed.js {given}");
-        environment.push(("NODE_OPTIONS".to_owned(), options.trim_end().to_owned()));
+        // Such a module precedes the link. The hook imports it.
+        let search_path = given("PYTHONPATH").to_owned();
+        let has_module = |directory: &str| !directory.is_empty() && Path::new(directory).join("sitecustomize.py").exists();
+        if search_path.split(':').any(has_module) {
+            environment.push(("PYTHONPATH".to_owned(), format!("{RUNTIME}:{search_path}")));
+        }
+
+        // Node.js does not start without a file that it is to preload.
+        if (has_node || is_in_template) && Path::new(RUNTIME).join("reseed.js").exists() {
+            environment.push(("NODE_OPTIONS".to_owned(), options.trim_end().to_owned()));
+        }
     }
 
     /// Links the hook into each Python that has been installed since the last call. Returns whether there is a Node.js.
     pub(super) fn install(&self) -> bool {
-        // The steps of a Dockerfile are never forked.
-        if std::env::var_os(BUILD_MODE).is_some() {
-            return false;
-        }
-
         let mut search = self.0.lock();
         let free_inodes = rustix::fs::statfs("/").map_or(0, |disk| disk.f_ffree);
         if free_inodes.abs_diff(search.free_inodes) < INSTALLATION_FILES {
@@ -67,9 +75,7 @@ impl Hooks {
             let _ = symlink(RUNTIME, link);
         }
 
-        // Node.js does not start without a file that it is to preload.
-        let has_hook = Path::new(RUNTIME).join("reseed.js").exists();
-        let has_node = has_hook && prefixes.iter().any(|prefix| prefix.join("bin/node").exists());
+        let has_node = prefixes.iter().any(|prefix| prefix.join("bin/node").exists());
         *search = Search { free_inodes, has_node };
         has_node
     }
@@ -99,7 +105,10 @@ fn prefixes() -> BTreeSet<PathBuf> {
     let all = variables::DEFAULTS.into_iter().chain(of_image.iter().map(|(name, value)| (&**name, &**value)));
     let on_path = all.filter(|(name, _)| *name == "PATH").flat_map(|(_, value)| std::env::split_paths(value));
 
-    let mut prefixes: BTreeSet<PathBuf> = INSTALLATIONS.iter().flat_map(|directory| children(Path::new(directory))).collect();
+    let mut prefixes = BTreeSet::from_iter(children(Path::new("/opt")));
+    for home in children(Path::new("/home")).into_iter().chain([PathBuf::from("/root")]) {
+        prefixes.extend(INSTALLATIONS.iter().flat_map(|directory| children(&home.join(directory))));
+    }
     for directory in on_path {
         // The interpreter of a virtual environment is a link into its installation.
         let linked = directory.join("python3").canonicalize().ok();
