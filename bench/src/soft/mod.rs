@@ -24,7 +24,7 @@ use crate::daemon;
 use crate::report::Report;
 
 /// Time after which an idle guest has finished its startup work and its CPU has freed the decoded code.
-const SETTLE_TIME: Duration = Duration::from_secs(4);
+const SETTLE_TIME: Duration = Duration::from_secs(8);
 
 /// Options of `bench soft`.
 #[derive(Args)]

@@ -18,8 +18,10 @@ use crate::sys::memory::{Place, release_memory};
 use crate::sys::regs::Reg;
 use crate::sys::shared::{BlockLog, KEY};
 
-/// Number of operations that an idle guest may keep cached: 256 KiB, more than its timer handler needs.
-const IDLE_OPS_MAX: usize = 8 << 10;
+/// Number of operations that an idle guest may keep cached: 512 KiB.
+const IDLE_OPS_MAX: usize = 16 << 10;
+/// Size of the private translated code that an idle guest may keep.
+const IDLE_TRANSLATED_BYTES_MAX: usize = 1 << 20;
 /// Cost of a change to shared code, counted in operations. It copies a page, which usually gets further changes.
 const SHARED_CHANGE_OPS: usize = 32;
 /// Maximum number of cache entries, equal to the most blocks that fit in the arena.
@@ -260,7 +262,7 @@ impl Cpu {
     /// Returns whether the decoded or translated code is large enough to release when idle.
     pub(crate) fn has_much_code(&self) -> bool {
         let ops = self.blocks.arena.len() + self.blocks.shared.as_ref().map_or(0, |shared| SHARED_CHANGE_OPS * shared.changes);
-        ops > IDLE_OPS_MAX || self.tier.as_ref().is_some_and(|tier| !tier.is_empty())
+        ops > IDLE_OPS_MAX || self.translated_bytes() > IDLE_TRANSLATED_BYTES_MAX
     }
 
     /// Returns the number of operations that this CPU has decoded and still keeps.
@@ -273,9 +275,8 @@ impl Cpu {
     /// Flushes all decoded and translated code and the TLB, and releases their memory.
     pub(crate) fn release_code(&mut self) {
         self.flush_code();
-        let now = self.progress();
         if let Some(tier) = &mut self.tier {
-            tier.rest(now);
+            tier.clear();
         }
         self.tlb.release_memory();
         self.blocks.arena.release_memory();

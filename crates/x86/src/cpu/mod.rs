@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`decode`], [`blocks`], [`shared`], [`page_index`] | decoding of instructions into operations; the block cache; code shared by machines |
 //! | [`tier`] | the choice between the interpreter and translated code |
+//! | [`idle`] | the rule for when a halted CPU frees its code |
 //! | [`exec`] | the handlers that execute operations |
 //! | [`memory`], [`paging_cache`], [`code_map`] | address translation; detection of self-modifying code |
 //! | [`system`], [`cpuid`], [`time`] | system registers, CPUID entries and guest time |
@@ -18,6 +19,7 @@ pub(crate) mod decode;
 mod events;
 pub(crate) mod exec;
 pub(crate) mod exits;
+mod idle;
 pub(crate) mod interrupts;
 pub(crate) mod memory;
 pub(crate) mod page_index;
@@ -32,7 +34,7 @@ pub(crate) mod time;
 pub(crate) mod watch;
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 pub(crate) use events::{Event, Exception};
 pub use events::{Exit, Stuck};
@@ -42,6 +44,7 @@ use crate::cpu::blocks::Blocks;
 use crate::cpu::code_map::Memory;
 use crate::cpu::decode::Wanted;
 use crate::cpu::exits::Accesses;
+use crate::cpu::idle::Idleness;
 use crate::cpu::paging_cache::PagingCache;
 use crate::cpu::system::System;
 use crate::cpu::tier::Tier;
@@ -103,9 +106,7 @@ pub struct Cpu {
     /// Number of PAUSE instructions executed.
     pub(crate) pauses: u32,
     executed: u64,
-    idle: IdleSample,
-    /// Value of `executed` when a long sleep last released the decoded code.
-    executed_at_release: u64,
+    idleness: Idleness,
     /// Remaining iterations of the run loop, if a test has set a limit.
     #[cfg(feature = "testing")]
     pub(crate) rounds: Option<u32>,
@@ -113,21 +114,6 @@ pub struct Cpu {
 
 /// Instructions between two timer checks: about 0.1 ms in the interpreter.
 const BUDGET: i32 = 20_000;
-
-/// A CPU that executes fewer instructions than this in `IDLE_NANOSECONDS` counts as idle and releases its decoded code. A host
-/// may have hundreds of idle guests.
-const IDLE_INSTRUCTIONS: u64 = 2_000_000;
-const IDLE_NANOSECONDS: u64 = 1_000_000_000;
-/// After sleeping this long at a stretch, a CPU also releases the little code that its timer handler needs.
-const LONG_SLEEP: Duration = Duration::from_secs(5);
-
-/// The CPU's progress at the last idle check.
-#[derive(Clone, Copy, Debug, Default)]
-struct IdleSample {
-    has_begun: bool,
-    since: Tsc,
-    executed: u64,
-}
 
 impl Cpu {
     /// Creates a CPU in its reset state. `host_khz` is the host's TSC frequency.
@@ -170,8 +156,7 @@ impl Cpu {
             pending: None,
             pauses: 0,
             executed: 0,
-            idle: IdleSample::default(),
-            executed_at_release: 0,
+            idleness: Idleness::default(),
             #[cfg(feature = "testing")]
             rounds: None,
         })
@@ -431,29 +416,26 @@ impl Cpu {
         let now = Tsc(self.tsc());
         let deadline = self.attention.deadline();
         let rate = self.socket.board().rate();
-        let mut until = deadline;
-        if self.has_much_code() {
-            let next_check = Tsc(self.idle.since.0.saturating_add(rate.ticks(IDLE_NANOSECONDS)));
-            if now >= next_check || now < self.idle.since {
-                let is_idle = self.idle.has_begun && self.executed - self.idle.executed < IDLE_INSTRUCTIONS;
-                self.idle = IdleSample { has_begun: true, since: now, executed: self.executed };
-                if is_idle {
-                    self.release_code();
-                }
-                // Return without sleeping: the idle check may have taken time, so a timeout computed from `now` would be too
-                // long.
+        // Cap the timeout to avoid overflow.
+        let mut timeout = rate.until(now, deadline).min(Duration::from_secs(3600));
+
+        self.idleness.note_progress(self.executed);
+        let has_much_code = self.has_much_code();
+        if has_much_code {
+            let time_left = self.idleness.time_left();
+            if time_left.is_zero() {
+                self.idleness.note_release();
+                self.release_code();
+                // Return without sleeping: the release has taken time, so the timeout is too long by now.
                 return;
             }
-            until = until.min(next_check);
+            timeout = timeout.min(time_left);
         }
-        // Cap the timeout to avoid overflow.
-        let timeout = rate.until(now, until).min(Duration::from_secs(3600));
-        if timeout <= LONG_SLEEP || self.executed == self.executed_at_release {
-            self.attention.wait(self.attention_mask, Some(timeout));
-        } else if self.attention.wait(self.attention_mask, Some(LONG_SLEEP)) & self.attention_mask == 0 {
-            self.executed_at_release = self.executed;
-            self.release_code();
-        }
+
+        let began = Instant::now();
+        self.attention.wait(self.attention_mask, Some(timeout));
+        // After the timeout, the thread has only waited for a host CPU.
+        self.idleness.note_halt(began.elapsed().min(timeout), has_much_code);
     }
 
     /// Recomputes the attention bits that end a chain. A pending interrupt counts only while IF is set.

@@ -29,7 +29,7 @@ use crate::translator::PAGE_LEN;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LoggedBlock(pub u64);
 
-/// The use that a CPU has for a logged block. Every block in RAM is decoded, since the interpreter also runs while a guest is idle.
+/// The use that a CPU has for a logged block. Every block in RAM is decoded, since translated code falls back on the interpreter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BlockKind {
     Decoded,

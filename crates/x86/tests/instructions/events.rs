@@ -203,9 +203,9 @@ fn hlt_uses_no_host_cpu_time() {
 }
 
 #[test]
-fn a_long_sleep_releases_all_decoded_code() {
+fn a_long_sleep_releases_much_decoded_code() {
     for (sleep, is_kept) in [(Duration::from_millis(100), true), (Duration::from_secs(8), false)] {
-        let mut machine = with_interrupts(program!(".rept 500", "bswap rax", ".endr", "sti", "hlt"));
+        let mut machine = with_interrupts(program!(".rept 20000", "bswap eax", ".endr", "sti", "hlt"));
         let board = std::sync::Arc::clone(&machine.board);
         x86::prepare();
         let waker = std::thread::spawn(move || {
@@ -219,9 +219,9 @@ fn a_long_sleep_releases_all_decoded_code() {
 }
 
 #[test]
-fn a_long_sleep_releases_all_translated_code() {
+fn a_long_sleep_releases_translated_code_and_the_next_work_is_translated_at_once() {
     for (sleep, is_kept) in [(Duration::from_millis(100), true), (Duration::from_secs(8), false)] {
-        let code = program!("mov ecx, 100", "2:", ".rept 500", "bswap rax", ".endr", "dec ecx", "jnz 2b", "sti", "hlt");
+        let code = program!("mov cl, 10", "2:", ".rept 20000", "bswap eax", ".endr", "dec cl", "jnz 2b", "sti", "hlt");
         let mut machine = crate::machine::Engine::translator(2).run(|| with_interrupts(code));
         let board = std::sync::Arc::clone(&machine.board);
         x86::prepare();
@@ -233,7 +233,15 @@ fn a_long_sleep_releases_all_translated_code() {
         assert_eq!(machine.run_to_handler(0).unwrap().vector, 30);
 
         let kept = machine.cpu.translated_bytes();
-        assert!(waker.join().unwrap() && (kept >= 1000) == is_kept, "{kept} bytes after {sleep:?}");
+        assert!(waker.join().unwrap() && (kept >= 10_000) == is_kept, "{kept} bytes after {sleep:?}");
+
+        if !is_kept {
+            // Run the loop again, with `out 0x10, al` in place of the halt.
+            machine.write(CODE + code.len() as u64 - 2, &[0xE6, 0x10]);
+            change(&mut machine, |state| state.rip = CODE);
+            assert!(matches!(machine.cpu.run(), Exit::WritePort { port: 0x10, .. }));
+            assert!(machine.cpu.translated_bytes() >= 10_000);
+        }
     }
 }
 

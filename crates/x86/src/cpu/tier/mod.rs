@@ -41,8 +41,6 @@ use crate::translator::Target;
 const PAGES_MAX: usize = 32 << 10;
 /// Number of profiled blocks and failed lookups at which all are dropped.
 const PROFILES_MAX: usize = 512 << 10;
-/// An idle CPU translates again once it has executed this many instructions in one second. Timer interrupts need far fewer.
-const WAKE_INSTRUCTIONS: u64 = 500_000;
 
 /// The policy of the translator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,8 +72,6 @@ pub(crate) struct Tier {
     has_shared: bool,
     /// The slots of shared units that have been used. Links to private units may remain, so each is used only once.
     adopted: HashSet<Slot>,
-    /// While the CPU is idle and only interprets: when the current second began.
-    resting_since: Option<Progress>,
     /// Number of blocks and fallbacks that have been recorded.
     profiles: usize,
     /// State of the generator for [`Tuning::drop_period`].
@@ -89,13 +85,6 @@ struct Entry {
     position: Position,
     /// See [`Block::is_interpreted`].
     is_interpreted: bool,
-}
-
-/// A point in a CPU's run.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Progress {
-    nanoseconds: u64,
-    executed: u64,
 }
 
 /// The way in which execution has reached a block.
@@ -123,16 +112,6 @@ impl Tier {
         self.adopted = HashSet::new();
         self.profiles = 0;
         self.report_size();
-    }
-
-    /// Like [`Self::clear`], and also stops translating until the guest is busy again.
-    pub(crate) fn rest(&mut self, now: Progress) {
-        self.clear();
-        self.resting_since = Some(now);
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.pages.len() == 0
     }
 
     pub(crate) fn target(&self) -> Target {
@@ -194,7 +173,6 @@ impl Cpu {
             fallbacks: AddressMap::default(),
             has_shared: false,
             adopted: HashSet::new(),
-            resting_since: None,
             profiles: 0,
             random: self.index as u64,
             size_report: None,
@@ -218,21 +196,9 @@ impl Cpu {
     }
 
     /// Returns the budget for the next round of the run loop, if that is [`Self::run_tiered`].
-    pub(crate) fn tiered_budget(&mut self) -> Option<i32> {
+    pub(crate) fn tiered_budget(&self) -> Option<i32> {
         let tier = self.tier.as_ref()?;
-        let Some(since) = tier.resting_since else { return self.translated_mode().map(|_| tier.budget()) };
-
-        let now = self.progress();
-        if now.executed - since.executed > WAKE_INSTRUCTIONS {
-            self.tier().resting_since = None;
-        } else if now.nanoseconds.wrapping_sub(since.nanoseconds) > 1_000_000_000 {
-            self.tier().resting_since = Some(now);
-        }
-        None
-    }
-
-    pub(crate) fn progress(&self) -> Progress {
-        Progress { nanoseconds: self.clock_nanoseconds(), executed: self.executed }
+        self.translated_mode().map(|_| tier.budget())
     }
 
     /// Runs the guest until the budget is used up, or the run loop has other work.
