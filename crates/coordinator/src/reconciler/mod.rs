@@ -3,6 +3,7 @@
 
 mod cpus;
 mod failed_opens;
+mod reports;
 mod scope;
 mod stored;
 
@@ -30,14 +31,15 @@ use tokio::time::Instant;
 use types::{CpuProfile, Digest, Epoch, Guard, NodeId};
 
 use failed_opens::FailedOpens;
+use reports::Reports;
 use scope::Scope;
 
 /// Interval between reconciliations while nothing changes, and between heartbeats.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum interval between reconciliations.
 const RECONCILE_INTERVAL_MIN: Duration = Duration::from_millis(50);
-/// Minimum interval between this node's reports to the cluster. Each report adds an entry to the Raft log.
-const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(250);
+/// The same just after an urgent report, while the placement of the next tasks is expected.
+const REFILL_INTERVAL_MIN: Duration = Duration::from_millis(5);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long before its expiry a certificate is renewed.
@@ -67,7 +69,7 @@ struct Inner {
     scope: Scope,
     is_out: bool,
     has_logged_stop: bool,
-    last_report: Option<Instant>,
+    reports: Reports,
     revoked: BTreeSet<NodeId>,
     /// The store's free space in bytes as reported to the cluster, and the time of the latest measurement.
     free_space: Option<(u64, Instant)>,
@@ -128,8 +130,10 @@ impl Reconciler {
             self.reconcile_once().await;
 
             // Compute the deadline before the sleep, during which a rate-limited report may become due.
-            let deadline = Instant::now() + self.idle_timeout();
-            tokio::time::sleep(RECONCILE_INTERVAL_MIN).await;
+            let timeout = self.lock().reports.time_until_due().unwrap_or(RECONCILE_INTERVAL);
+            let deadline = Instant::now() + timeout;
+            let expects_tasks = self.lock().reports.was_urgent_within(RECONCILE_INTERVAL_MIN);
+            tokio::time::sleep(if expects_tasks { REFILL_INTERVAL_MIN } else { RECONCILE_INTERVAL_MIN }).await;
 
             let news = async {
                 tokio::select! {
@@ -139,12 +143,6 @@ impl Reconciler {
             };
             let _ = tokio::time::timeout_at(deadline, news).await;
         }
-    }
-
-    /// Returns how long the loop waits for a change. Right after a report, it waits only until `REPORT_INTERVAL_MIN` has
-    /// passed, so that a rate-limited report is sent promptly.
-    fn idle_timeout(&self) -> Duration {
-        self.lock().last_report.and_then(|last| REPORT_INTERVAL_MIN.checked_sub(last.elapsed())).unwrap_or(RECONCILE_INTERVAL)
     }
 
     /// Renews this node's certificate before it expires, until the runtime shuts down.
@@ -330,7 +328,7 @@ impl Reconciler {
         }
         self.tasks.start(&assignments, &state);
         for action in others {
-            self.carry_out(action, &state, &held).await;
+            self.carry_out(action, &state, &observed, &held).await;
         }
         self.tasks.tidy(&state);
     }
@@ -387,7 +385,7 @@ impl Reconciler {
         }
     }
 
-    async fn carry_out(self: &Arc<Self>, action: Action, state: &State, held: &[HeldImage]) {
+    async fn carry_out(self: &Arc<Self>, action: Action, state: &State, observed: &Observed, held: &[HeldImage]) {
         match action {
             Action::Register { above } => self.register(above).await,
             Action::Leave => self.leave().await,
@@ -401,9 +399,8 @@ impl Reconciler {
                 tracing::info!(image = %key, is_done = dropped.is_ok(), "released an image, as ordered by the cluster");
             }
             Action::Report(report) => {
-                let last = self.lock().last_report.replace(Instant::now());
-                if last.is_some_and(|last| last.elapsed() < REPORT_INTERVAL_MIN) {
-                    self.lock().last_report = last;
+                let is_due = self.lock().reports.admit(&report, state, observed);
+                if !is_due {
                     return;
                 }
                 if let Command::Report { gone, .. } = &*report {

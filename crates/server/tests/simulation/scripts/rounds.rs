@@ -13,8 +13,8 @@ use crate::clients::Outcome;
 use crate::process::Process;
 
 const TASKS: u32 = 30;
-/// A node reports at most every 250 ms. A loop that misses a change adds its own timeout, of 250 or 500 ms.
-const ROUND_MAX: Duration = Duration::from_millis(350);
+/// A report that is not urgent waits for up to 250 ms. A loop that misses a change adds its own timeout, of 250 or 500 ms.
+const ROUND_MAX: Duration = Duration::from_millis(240);
 /// A node that has to open the image first reports that too. Waiting for its periodic check would add about 450 ms.
 const OPENING_ROUND_MAX: Duration = Duration::from_millis(700);
 
