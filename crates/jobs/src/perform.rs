@@ -65,13 +65,13 @@ pub struct Done {
     pub detail: Option<String>,
 }
 
-/// Performs the handshake with the agent at the other end of a stream.
+/// Begins the handshake with the agent at the other end of a stream. The first request does not wait for its response.
 ///
 /// # Errors
-/// Fails if the child disconnects or violates the protocol.
+/// Fails if the child has disconnected.
 pub async fn greet(stream: UnixStream) -> Result<Guest, GuestError> {
     let stream = stream.set_nonblocking(true).and_then(|()| tokio::net::UnixStream::from_std(stream));
-    Guest::handshake(stream.map_err(|_| GuestError::Gone)?).await
+    Guest::pipelined(stream.map_err(|_| GuestError::Gone)?).await
 }
 
 /// Runs a task's command or code in its child.
