@@ -1,7 +1,7 @@
 //! Blocking client for a guest's agent. The agent is trusted only for information about its own guest, and every wait has a
 //! deadline.
 
-use std::io::{ErrorKind, Read, Write};
+use std::io::{BufReader, ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
@@ -11,6 +11,8 @@ use thiserror::Error;
 
 /// Maximum size of a file that [`BlockingClient::read_file`] returns, in bytes.
 const FILE_BYTES_MAX: usize = 4 << 20;
+/// Size of a connection's read buffer, which holds a usual identity report.
+const BUFFER_BYTES: usize = 1 << 10;
 
 /// An error from a blocking request to a guest's agent.
 #[derive(Debug, Error)]
@@ -62,7 +64,8 @@ impl From<FrameError> for AgentError {
 /// A blocking connection to an agent, after the handshake.
 #[derive(Debug)]
 pub struct BlockingClient {
-    stream: UnixStream,
+    /// Buffered, so that one system call reads a frame's header and its body.
+    stream: BufReader<UnixStream>,
     until: Instant,
     deadline: Duration,
     phase: Phase,
@@ -74,6 +77,7 @@ impl BlockingClient {
     /// # Errors
     /// [`AgentError`] if the handshake fails; [`AgentError::NoAgent`] if no agent is listening.
     pub fn handshake(stream: UnixStream, deadline: Duration) -> Result<Self, AgentError> {
+        let stream = BufReader::with_capacity(BUFFER_BYTES, stream);
         let mut client = Self { stream, until: Instant::now() + deadline, deadline, phase: Phase::Running };
         match client.exchange(&ToAgent::Hello { version: VERSION }) {
             Ok(FromAgent::Hello { version: VERSION, phase }) => {
@@ -230,15 +234,18 @@ impl Timed<'_> {
 
 impl Read for Timed<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
-        self.0.stream.set_read_timeout(self.left()?)?;
+        let left = self.left()?;
+        if self.0.stream.buffer().is_empty() {
+            self.0.stream.get_ref().set_read_timeout(left)?;
+        }
         self.0.stream.read(buffer)
     }
 }
 
 impl Write for Timed<'_> {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        self.0.stream.set_write_timeout(self.left()?)?;
-        self.0.stream.write(bytes)
+        self.0.stream.get_ref().set_write_timeout(self.left()?)?;
+        self.0.stream.get_mut().write(bytes)
     }
 
     fn flush(&mut self) -> std::io::Result<()> {
