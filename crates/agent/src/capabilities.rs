@@ -49,6 +49,8 @@ pub struct Capabilities {
     pub confinement: bool,
     /// Kept output of named programs, and a restart of the template's commands with a fork's variables.
     pub program_inputs: bool,
+    /// Reporting for how long the machine can be stopped unnoticed.
+    pub quiet_time: bool,
 }
 
 impl Capabilities {
@@ -77,6 +79,7 @@ impl Capabilities {
             complete_copies: revision >= 13,
             confinement: revision >= 13,
             program_inputs: revision >= 13,
+            quiet_time: revision >= 14,
         }
     }
 }

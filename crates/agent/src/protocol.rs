@@ -36,7 +36,7 @@ pub const GROW_ROOT: &str = "FARFORK_GROW_ROOT";
 pub const VERSION: u16 = 1;
 /// The protocol revision that this build supports. Each revision adds messages without changing [`VERSION`];
 /// [`Capabilities`](crate::Capabilities) lists them.
-pub const REVISION: u16 = 13;
+pub const REVISION: u16 = 14;
 /// Maximum size of a frame's body, in bytes.
 pub const FRAME_MAX: usize = 64 << 10;
 /// Maximum bytes of stream data (output or file content) in one frame.
@@ -248,6 +248,9 @@ pub enum ToAgent {
     /// Like [`ToAgent::Show`], but the program's earlier output follows [`FromAgent::Started`]. A [`FromAgent::Warning`] precedes
     /// it if its beginning is no longer kept.
     Replay(ProgramSelector),
+    /// Queries for how long the machine can be stopped unnoticed. Response: [`FromAgent::QuietFor`], after which the agent closes
+    /// the connection.
+    QuietTime,
 }
 
 /// The name of a connection. The host chooses it, because a rollback would make the guest repeat its names.
@@ -349,6 +352,14 @@ pub enum FromAgent {
     NeedsRoots,
     /// A response to [`ToAgent::Workload`].
     Workload(Report),
+    /// The response to [`ToAgent::QuietTime`].
+    QuietFor {
+        /// The time from now during which no program runs, and nothing happens that a program or a network peer could notice,
+        /// unless input arrives. 0 if the guest is busy, or if the agent cannot tell.
+        milliseconds: u64,
+        /// Whether something happens then. Otherwise the time is only the longest that the guest's clocks can skip.
+        has_timer: bool,
+    },
 }
 
 /// State of the agent: whether the guest's processes are running, or are stopped for a fork.

@@ -39,6 +39,7 @@ mod paths;
 mod ports;
 mod power;
 mod programs;
+mod quiet;
 mod random;
 mod reaper;
 mod response;
@@ -95,6 +96,7 @@ struct Guest {
     volumes: volumes::Volumes,
     commands: commands::Commands,
     random: random::Random,
+    housekeeping: quiet::Housekeeping,
     controls: controls::Controls,
     trust: trust::Trust,
     changes: Arc<changes::Changes>,
@@ -127,6 +129,7 @@ pub fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+    let housekeeping = quiet::Housekeeping::observe();
     memory::configure_reporting();
     let listener = match VsockListener::bind_with_cid_port(VMADDR_CID_ANY, PORT) {
         Ok(listener) => listener,
@@ -156,6 +159,7 @@ pub fn main() -> ExitCode {
         volumes: volumes::Volumes::default(),
         commands: commands::Commands::default(),
         random: random::Random::default(),
+        housekeeping,
         controls: controls::Controls::default(),
         trust: trust::Trust::default(),
     };

@@ -43,6 +43,7 @@ fn serve_requests(guest: &Guest, stream: &mut VsockStream) -> Result<(), FrameEr
     loop {
         let request = match receive(stream)? {
             ToAgent::Long { bytes } => receive_long(stream, bytes)?,
+            ToAgent::QuietTime => return send(stream, &super::quiet::report(guest)),
             request => request,
         };
         serve_one(guest, stream, &mut inbox, request)?;

@@ -76,6 +76,10 @@ struct MountInfo {
 }
 
 impl Volumes {
+    pub(super) fn is_empty(&self) -> bool {
+        self.attached.lock().is_empty()
+    }
+
     /// Mounts a volume. After a failure, [`Self::unmount`] frees its slot.
     pub(super) fn mount(&self, slot: u8, mount: &Mount, when: Fill) -> io::Result<()> {
         let _changing = self.changing.lock();

@@ -39,7 +39,7 @@ fn encodings_are_stable() {
     let exec = Exec { arguments: vec!["a".into()], has_input: true, ..Exec::default() };
     let session = SessionName([43; 16]);
     let close_output = [&[44_u8][..], &session.0[..], &[1][..]].concat();
-    let to: [(ToAgent, &[u8]); 21] = [
+    let to: [(ToAgent, &[u8]); 22] = [
         (ToAgent::Hello { version: 1 }, &[0, 1]),
         (ToAgent::Exec(exec.clone()), &[4, 1, 1, b'a', 0, 0, 0, 0, 1, 0]),
         (ToAgent::StdinEnd, &[6]),
@@ -61,17 +61,19 @@ fn encodings_are_stable() {
         (ToAgent::Control { session, control: Control::CloseOutput }, close_output.as_slice()),
         (ToAgent::DetachVolume { path: "/".into() }, &[46, 1, b'/']),
         (ToAgent::HoldVolumes, &[47]),
+        (ToAgent::QuietTime, &[51]),
     ];
     for (message, bytes) in to {
         assert_eq!(&encode(&message).unwrap()[4..], bytes, "{message:?}");
     }
-    let from: [(FromAgent, &[u8]); 6] = [
+    let from: [(FromAgent, &[u8]); 7] = [
         (FromAgent::Hello { version: 1, phase: Phase::Running }, &[0, 1, 0]),
         (FromAgent::Stdout(vec![7]), &[5, 1, 7]),
         (FromAgent::Exited(Exit::Signal(9)), &[7, 1, 18]),
         (FromAgent::Started { pid: 1 }, &[10, 2]),
         (FromAgent::Overdue, &[12]),
         (FromAgent::OomKills(vec!["a".into()]), &[16, 1, 1, b'a']),
+        (FromAgent::QuietFor { milliseconds: 5, has_timer: true }, &[24, 5, 1]),
     ];
     for (message, bytes) in from {
         assert_eq!(&encode(&message).unwrap()[4..], bytes, "{message:?}");
