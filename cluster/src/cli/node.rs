@@ -71,6 +71,10 @@ pub struct Arguments {
     /// With 0, the hooks of a main process run only after the request
     #[arg(long, env = "FARFORK_SPARE_CHILDREN", value_name = "COUNT", default_value_t = 4, value_parser = clap::value_parser!(u64).range(..=64))]
     spare_children: u64,
+    /// Time after which a small idle machine gives up its process, until a request, a packet or a timer wakes it. With `none`,
+    /// every machine has a process from its fork on
+    #[arg(long, env = "FARFORK_PARK_AFTER", value_name = "TIME|none", default_value = "5s", value_parser = time_or_none)]
+    park_after: TimeOrNone,
     /// On the software CPU, the model of templates that are built without --cpu-model. Should be the same on all nodes of a cluster [default: x86-64-v3 if the cluster was created with it, otherwise x86-64-v2]
     #[arg(long, env = "FARFORK_DEFAULT_CPU_MODEL", value_name = "MODEL", value_enum)]
     default_cpu_model: Option<SoftwareModel>,
@@ -339,6 +343,7 @@ impl Arguments {
                 shares_code: !self.no_shared_code,
                 translator: self.translator.into(),
                 spare_children: self.spare_children,
+                park_after: self.park_after.0,
             },
             allowed_uids: self.allow_uid.clone(),
             default_cpu_model: self.default_cpu_model,

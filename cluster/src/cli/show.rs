@@ -148,6 +148,7 @@ fn machine(answer: &MachineAnswer, nodes: &NodeNames) -> String {
     lines.add_some("deny", (!machine.deny.is_empty()).then(|| machine.deny.join(", ")));
     machine.volumes.iter().for_each(|mount| lines.add("volume", mount.to_string()));
     if let Some(usage) = &answer.usage {
+        lines.add_some("parked", usage.is_parked.then_some("yes: it has no process until it is needed"));
         lines.add("share", size::bytes(usage.pss_bytes));
         lines.add("private", size::bytes(usage.private_bytes));
         lines.add("tables", size::bytes(usage.page_table_bytes));

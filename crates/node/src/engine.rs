@@ -17,7 +17,8 @@ use network::{Gateway, GuestNetwork, Link, Membership, Plug, Rules};
 use types::{CpuProfile, Digest, ImageId, MachineId, Tenant};
 use vm::Class;
 
-use super::guest::identity::Identified;
+use super::guest::blocking::AgentError;
+use super::guest::identity::{Identified, Reconnect};
 use super::guest::template::{BuildSpec, Stage};
 pub use error::{EngineError, ErrorKind};
 #[cfg(feature = "bench")]
@@ -28,6 +29,9 @@ pub use paging::pager::{Holders, OpenSpec};
 pub use saved::Store;
 pub use vm::Ended;
 pub use vm::pool::{ForkTimes, PageOutCause};
+
+/// Gives a machine its identity, through the connections to its agent that the second argument opens.
+pub type Identify = Box<dyn Fn(MachineId, Reconnect<'_>) -> Result<(), AgentError> + Send + Sync>;
 
 /// The machines on one host. The node chooses their IDs.
 pub trait Machines: Send + Sync + 'static {
@@ -89,6 +93,25 @@ pub trait Machines: Send + Sync + 'static {
     /// Forks one child of `image` for each ID, concurrently. Results are in the order of the IDs.
     fn fork(&self, image: ImageId, ids: &[MachineId], options: ForkOptions<'_>) -> Vec<Result<Forked, EngineError>>;
 
+    /// Whether machines may be without a process.
+    fn parks(&self) -> bool {
+        false
+    }
+
+    /// Adds children of the image of `sibling`, which is a new child, without starting them. Each starts at its first use. Returns
+    /// `false`, and adds none, unless the guest of `sibling` has nothing to do.
+    fn fork_later(&self, _sibling: MachineId, _ids: &[MachineId], _limit_bytes: Option<u64>, _identify: Identify) -> bool {
+        false
+    }
+
+    /// Returns the machines that have no process, because they are parked or have not started yet.
+    fn parked(&self) -> HashSet<MachineId> {
+        HashSet::new()
+    }
+
+    /// Sets the memory in bytes that is left for such machines to wake in.
+    fn set_room(&self, _bytes: u64) {}
+
     /// Takes spare children for a fork: as many as it asks for, or none. They are machines from now on, and are paused.
     fn take_spares(&self, _request: &SpareRequest) -> Vec<(MachineId, Identified)> {
         Vec::new()
@@ -114,6 +137,18 @@ pub trait Machines: Send + Sync + 'static {
     /// # Errors
     /// [`EngineError`] if the image cannot be created. The machine is unaffected.
     fn freeze(&self, machine: MachineId, egress: Option<api::wire::Egress>) -> Result<(ImageFacts, Freeze), EngineError>;
+
+    /// Like [`Self::freeze`], for an image that gets a few children on this node, and probably no other use.
+    ///
+    /// # Errors
+    /// As [`Self::freeze`].
+    fn freeze_for_few(
+        &self,
+        machine: MachineId,
+        egress: Option<api::wire::Egress>,
+    ) -> Result<(ImageFacts, Freeze), EngineError> {
+        self.freeze(machine, egress)
+    }
 
     /// Makes the guest check that its memory matches its image and that it has received its own machine ID. Works only for
     /// children of images from [`Images::prepare`], and only before they run any other command. Returns the number of pages compared.

@@ -304,6 +304,7 @@ impl Machines for FakeEngine {
 
     fn usage(&self, machine: MachineId) -> Result<Usage, EngineError> {
         let cost = Usage {
+            is_parked: false,
             pss_bytes: 2 << 20,
             private_bytes: 1 << 20,
             page_table_bytes: 40 << 10,

@@ -27,6 +27,8 @@ const FORKS: &str = "farfork_forks_total";
 const FAILURES: &str = "farfork_failures_total";
 const KILLS: &str = "farfork_kills_total";
 const PAGED_OUT: &str = "farfork_paged_out_bytes_total";
+const PARKS: &str = "farfork_parks_total";
+const WAKES: &str = "farfork_wakes_total";
 const COPIED: &str = "farfork_memory_copied_bytes_total";
 const HASHED: &str = "farfork_memory_hashed_bytes_total";
 const ENDS: &str = "farfork_ends_total";
@@ -187,6 +189,16 @@ pub fn killed() {
 /// Counts memory of an idle machine that was moved to disk.
 pub fn paged_out(bytes: u64) {
     counter!(PAGED_OUT).increment(bytes);
+}
+
+/// Counts a machine that has been parked.
+pub fn parked() {
+    counter!(PARKS).increment(1);
+}
+
+/// Counts a parked machine that has been woken.
+pub fn woken() {
+    counter!(WAKES).increment(1);
 }
 
 /// Counts a machine exit, for any reason.

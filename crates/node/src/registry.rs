@@ -17,7 +17,7 @@ mod rename;
 mod series;
 mod steps;
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -384,6 +384,13 @@ impl Registry {
         let inner = self.lock();
         let running = inner.machines.values().filter(|machine| machine.is_live());
         running.map(|machine| (machine.forked.id, machine.claim_bytes, machine.purpose.is_task())).collect()
+    }
+
+    /// Removes the machines that have a memory limit from a set, and returns the vCPUs of the others.
+    pub(crate) fn retain_unlimited(&self, ids: &mut HashSet<MachineId>) -> u64 {
+        let inner = self.lock();
+        ids.retain(|id| inner.machines.get(id).is_some_and(|machine| machine.limit_bytes.is_none()));
+        ids.iter().map(|id| u64::from(inner.machines[id].class.vcpu_count())).sum()
     }
 
     /// Returns the number of running machines per image, omitting images without any.

@@ -89,6 +89,10 @@ pub fn from_worker(bytes: &[u8]) {
     if let Ok(message) = protocol::decode::<FromWorker>(bytes) {
         let encoded = protocol::encode(&message);
         assert_eq!(protocol::decode::<FromWorker>(&encoded).as_ref(), Ok(&message));
+        if let FromWorker::Parked(Ok(Some(parked))) = &message {
+            changes(&parked.changes);
+            machine_state(&parked.state);
+        }
         if let FromWorker::Frozen(frozen) = message {
             for map in &frozen.maps {
                 check_map(map, 64 << 20, 2).unwrap_or_default();

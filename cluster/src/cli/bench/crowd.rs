@@ -56,7 +56,8 @@ pub(super) async fn measure(
         "From the request until every machine has run its first instruction. An untimed batch of the same size has verified \
          their memory."
     } else {
-        "From the request until every machine has its own identity and accepts programs."
+        "From the request until every machine accepts programs. Children of a template that has nothing to do start at their first \
+         use, which then takes as long as a single fork."
     };
     Ok(Figure::new("fan-out", what, method, &Samples::of(&crowds.took)).with_control(control))
 }

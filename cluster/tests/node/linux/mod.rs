@@ -28,6 +28,7 @@ mod network;
 mod on_kvm;
 mod oracle;
 mod packages;
+mod parking;
 mod policy;
 mod ports;
 mod private;

@@ -81,7 +81,7 @@ fn an_idle_child_exits_to_kvm_at_most_5_times_a_second() {
         println!("skipped: exits are counted in debugfs, which is not mounted or not for this user");
         return;
     };
-    let node = Node::start_in(tempfile::tempdir().unwrap(), &["--cpu=kvm"]);
+    let node = Node::start_in(tempfile::tempdir().unwrap(), &["--cpu=kvm", "--park-after=none"]);
     provide(&node, BASE);
     let child = fork(&node, BASE, 1).remove(0);
     sh(&node, &child, "true");

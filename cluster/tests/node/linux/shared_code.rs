@@ -60,7 +60,7 @@ fn work_in_a_child(node: &Node) {
 
 #[test]
 fn children_and_branches_share_sealed_code_that_grows_and_ends_with_the_template() {
-    let node = node(&[]);
+    let node = node(&["--park-after=none"]);
     node.json(&[&["template", "build", BASE.name], BASE.arguments].concat());
     let first = files(&node, CODE).pop_first().expect("the build leaves shared code");
     let users = |inode| mapped(&node).into_iter().filter(|other| *other == inode).count();

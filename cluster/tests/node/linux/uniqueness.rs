@@ -84,7 +84,7 @@ fn later_waves_of_a_large_fork_start_after_earlier_ones_are_ready() {
     let (mut one, wave) = (rustix::thread::CpuSet::new(), 64);
     one.set(rustix::thread::sched_getcpu());
     rustix::thread::sched_setaffinity(None, &one).unwrap();
-    let node = Node::start_in(tempfile::tempdir().unwrap(), &["--cpu=soft"]);
+    let node = Node::start_in(tempfile::tempdir().unwrap(), &["--cpu=soft", "--park-after=none"]);
     provide(&node, super::BASE);
     let forked = node.json(&["fork", super::BASE.name, "-n", &(wave + 2).to_string()]);
     let (earlier, later) = forked["children"].as_array().unwrap().split_at(wave);

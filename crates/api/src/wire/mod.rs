@@ -217,6 +217,9 @@ pub struct Usage {
     /// Disk space of the memory that the node has paged out, in bytes.
     #[serde(default)]
     pub paged_out_bytes: u64,
+    /// Whether the machine has no process at the moment, because it is idle or has not been used yet.
+    #[serde(default)]
+    pub is_parked: bool,
     /// CPU time that the machine has used so far, in microseconds.
     pub cpu_us: u64,
     /// Number of page faults so far on memory of the image that was not resident yet.

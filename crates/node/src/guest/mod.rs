@@ -9,6 +9,7 @@
 
 pub mod blocking;
 pub mod identity;
+pub(crate) mod quiet;
 pub mod sigill;
 pub mod start;
 pub mod template;

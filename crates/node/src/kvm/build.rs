@@ -98,7 +98,7 @@ impl KvmEngine {
     /// Returns the restrictions of the image whose disk is booted again, such as a snapshot that is forked at another size.
     fn inherited_restrictions(&self, root: &Root) -> Result<Vec<u8>, EngineError> {
         let Root::Machine(id) = root else { return Ok(Vec::new()) };
-        Ok(self.running(*id)?.jailed.image().map(|image| image.restrictions().to_vec()).unwrap_or_default())
+        Ok(self.running(*id)?.base.restrictions().to_vec())
     }
 
     /// Forks a trial child and records which memory it touches (the working set) and which code it runs. This also checks that
@@ -139,7 +139,7 @@ impl KvmEngine {
                 Ok((class, Disk::new(size, import_root(&file, importer, size, path)?)))
             }
             Root::Machine(id) => {
-                let image = self.running(*id)?.jailed.freeze().map_err(pool_error)?.image;
+                let image = self.awake(*id)?.freeze().map_err(pool_error)?.image;
                 if !image.mounts().is_empty() {
                     return Err(EngineError {
                         kind: ErrorKind::Unfit,

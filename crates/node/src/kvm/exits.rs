@@ -18,7 +18,7 @@ pub(super) fn watch(engine: &KvmEngine) -> Receiver<(MachineId, Ended)> {
             let Some(id) = current_id(&state, forked_as) else { continue };
             let gone = state.machines.get_mut(&id).and_then(|machine| {
                 let Machine::Running(running) = machine else { return None };
-                let console = running.jailed.console().unwrap_or_default();
+                let console = running.machine.peek().console().unwrap_or_default();
                 Some(std::mem::replace(machine, Machine::Gone { ended: ended.clone(), console }))
             });
             drop((state, gone));
@@ -35,7 +35,7 @@ pub(super) fn watch(engine: &KvmEngine) -> Receiver<(MachineId, Ended)> {
 
 /// Returns the ID of the machine that was forked under this one. `None` if it is gone, and another machine has taken its ID.
 fn current_id(state: &State, forked_as: MachineId) -> Option<MachineId> {
-    let is_it = |machine: &Machine| matches!(machine, Machine::Running(running) if running.jailed.id() == forked_as);
+    let is_it = |machine: &Machine| matches!(machine, Machine::Running(running) if running.machine.forked_as == forked_as);
     match state.machines.get(&forked_as) {
         Some(machine) => (is_it(machine) || matches!(machine, Machine::Gone { .. })).then_some(forked_as),
         None => Some(state.machines.iter().find(|(_, machine)| is_it(machine)).map_or(forked_as, |(id, _)| *id)),

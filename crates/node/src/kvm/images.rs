@@ -35,7 +35,8 @@ impl KvmEngine {
     /// Adds an image to the table, unless it is there already. A retained image becomes an ordinary one again.
     pub(super) fn keep(&self, known: KnownImage) -> Result<ImageFacts, EngineError> {
         let facts = known.facts()?;
-        if let (Some(hasher), Some(image)) = (&self.hasher, &known.open) {
+        // A patch is hashed only when another node or the store wants it.
+        if let (Some(hasher), Some(image)) = (&self.hasher, known.open.as_ref().filter(|image| !image.is_patch())) {
             hasher.hash(image);
         }
         self.lock().images.entry(facts.id).or_insert(known).is_retained = false;

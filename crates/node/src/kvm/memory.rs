@@ -7,6 +7,7 @@ use std::time::Duration;
 use types::{ImageId, MachineId};
 use vm::image::Image;
 
+use super::parkable::Form;
 use super::{KvmEngine, Machine, Running};
 
 /// Memory from which a machine's freezes should have a copier.
@@ -19,13 +20,23 @@ impl KvmEngine {
     pub(super) fn measure_machines(&self) -> HashMap<MachineId, (u64, Duration)> {
         // After a rollback or an adoption, a worker still has the ID under which it was forked.
         let worker = |(id, machine): (&MachineId, &Machine)| match machine {
-            Machine::Running(running) => Some((*id, Arc::clone(&running.jailed))),
+            Machine::Running(running) => Some((*id, Arc::clone(&running.machine))),
             Machine::Gone { .. } => None,
         };
         let workers: Vec<_> = self.lock().machines.iter().filter_map(worker).collect();
 
         let mut measured = HashMap::with_capacity(workers.len());
-        for (id, jailed) in workers {
+        for (id, machine) in workers {
+            let earlier_cpu = machine.earlier_cpu();
+            let jailed = match machine.peek() {
+                Form::Awake(jailed) => jailed,
+                Form::Parked(parked) => {
+                    measured.insert(id, (parked.bytes(), earlier_cpu));
+                    continue;
+                }
+                Form::Unstarted(_) | Form::Killed => continue,
+            };
+
             // A machine that cannot be measured has just exited.
             let Ok((bytes, cpu)) = jailed.measure() else { continue };
             jailed.enforce_memory_limit();
@@ -33,7 +44,7 @@ impl KvmEngine {
                 jailed.release_unused_layers();
                 self.fill_small_base(id, bytes);
             }
-            measured.insert(id, (bytes, cpu));
+            measured.insert(id, (bytes, earlier_cpu + cpu));
         }
         measured
     }

@@ -11,6 +11,8 @@ mod limitations;
 mod links;
 mod maintenance;
 mod memory;
+mod parkable;
+mod parking;
 mod remote;
 mod saved;
 mod spares;
@@ -37,10 +39,11 @@ use vm::{Class, Pool};
 use super::cpu::CpuChoice;
 use super::data::DataDirectory;
 use super::engine::{
-    Ended, Engine, EngineError, ErrorKind, ForkOptions, ForkTimes, Forked, Freeze, ImageFacts, Machines, PoolFacts,
+    Ended, Engine, EngineError, ErrorKind, ForkOptions, ForkTimes, Forked, Freeze, Identify, ImageFacts, Machines, PoolFacts,
     SpareRequest, Usage,
 };
 use super::guest::identity::Identified;
+use super::guest::quiet::has_nothing_to_do;
 use super::network::NetworkSettings;
 use super::offer::ImageServer;
 use super::pager::{Pager, PeerOrigin};
@@ -52,6 +55,8 @@ pub use denial::Denial;
 use errors::{pool_error, startup_error, unknown_machine, wrong_proof};
 pub use groups::remove_groups;
 use maintenance::Maintenance;
+use parkable::{Form, Parkable, Start};
+use parking::Parking;
 use remote::Hasher;
 use spares::{Spare, Spares};
 use table::{Cache, KnownImage};
@@ -69,6 +74,8 @@ pub struct Preparation {
     pub translator: vm::Translator,
     /// Maximum number of spare children of a template.
     pub spare_children: u64,
+    /// Time after which an unused machine gives up its worker. With `None`, every machine has one from its fork on.
+    pub park_after: Option<Duration>,
 }
 
 /// Opens this host's engine, with its store in `data`, and its image server. The running executable also serves as the zygote.
@@ -113,10 +120,12 @@ pub fn open(
     let spare_taps_max = crate::cores::scale(links::SPARE_TAPS_MAX);
     let network = network.guests.as_ref().map(|guests| GuestNetwork::open(guests, spare_taps_max)).transpose()?.map(Arc::new);
     let node = credentials.identity.node();
-    let spares = Spares::start(&pool, preparation.spare_children, network.clone())
-        .map_err(|error| host_error(format!("cannot start a thread: {error}"), "raise the thread limit (ulimit -u)"))?;
+    let no_thread = |error| host_error(format!("cannot start a thread: {error}"), "raise the thread limit (ulimit -u)");
+    let spares = Spares::start(&pool, preparation.spare_children, network.clone()).map_err(no_thread)?;
+    let parking = Parking::start(&pool, preparation.park_after).map_err(no_thread)?;
     state.lock().spares = Arc::clone(&spares);
-    let engine = KvmEngine { node, pool, disks, saved, peers, state, pager, cache, maintenance, spares, hasher, network };
+    let engine =
+        KvmEngine { node, pool, disks, saved, peers, state, pager, cache, maintenance, spares, parking, hasher, network };
     Ok((Arc::new(engine), offers))
 }
 
@@ -131,6 +140,7 @@ struct KvmEngine {
     cache: Arc<Cache>,
     maintenance: Maintenance,
     spares: Arc<Spares>,
+    parking: Arc<Parking>,
     /// Hashes images in the background if this node listens, because other nodes request images by digest.
     hasher: Option<Hasher>,
     network: Option<Arc<GuestNetwork>>,
@@ -161,7 +171,7 @@ enum Machine {
 
 #[derive(Clone)]
 struct Running {
-    jailed: Arc<Jailed>,
+    machine: Arc<Parkable>,
     /// The image that the machine was forked from, which may have been removed since.
     image: ImageId,
     /// The image that the machine was forked from. Kept here because [`Jailed::image`] blocks during a freeze.
@@ -185,6 +195,59 @@ impl KvmEngine {
             }),
             None => Err(unknown_machine(machine)),
         }
+    }
+
+    /// Returns the worker of a machine, which is woken or started if it has none.
+    fn awake(&self, machine: MachineId) -> Result<Arc<Jailed>, EngineError> {
+        self.parking.wake(&self.running(machine)?.machine)
+    }
+
+    /// Returns the form of a machine, without waiting for a change of it.
+    fn peek(&self, machine: MachineId) -> Form {
+        self.running(machine).map_or(Form::Killed, |running| running.machine.peek())
+    }
+
+    /// Returns the engine's record of a new machine that has a worker.
+    fn adopt(&self, jailed: Arc<Jailed>) -> Arc<Parkable> {
+        let has_agent = jailed.class().devices() != Devices::None;
+        let machine = Parkable::new(jailed.id(), Form::Awake(jailed));
+        if has_agent {
+            self.parking.watch(&machine);
+        }
+        machine
+    }
+
+    /// Stops or resumes a machine's vCPUs by `change`. A machine whose vCPUs are stopped is not parked.
+    fn set_paused(
+        &self,
+        machine: MachineId,
+        is_paused: bool,
+        change: impl FnOnce(&Jailed) -> Result<(), PoolError>,
+    ) -> Result<(), EngineError> {
+        let machine = self.running(machine)?.machine;
+        let jailed = self.parking.wake(&machine)?;
+        machine.set_paused(is_paused);
+        change(&jailed).map_err(pool_error)
+    }
+
+    fn freeze_by(
+        &self,
+        machine: MachineId,
+        freeze: impl FnOnce(&Jailed) -> Result<vm::machine::Frozen, PoolError>,
+    ) -> Result<(ImageFacts, Freeze), EngineError> {
+        let Running { tenant, pattern_pages, .. } = self.running(machine)?;
+        let frozen = freeze(&*self.awake(machine)?).map_err(pool_error)?;
+        let mut known = KnownImage::new(frozen.image, tenant, pattern_pages);
+        known.machine = Some(machine);
+        let facts = self.keep(known)?;
+        let report = frozen.report;
+        let freeze = Freeze {
+            stall_us: microseconds(report.stall),
+            copy_us: microseconds(report.copy),
+            dirty_pages: report.dirty_pages,
+            copied_extents: report.copied_extents,
+        };
+        Ok((facts, freeze))
     }
 
     /// Frees spare children and unused images if the host has less than `needed_bytes` available, unless even all of its memory
@@ -218,7 +281,7 @@ impl KvmEngine {
 
 impl Machines for KvmEngine {
     fn connect(&self, machine: MachineId) -> Result<UnixStream, EngineError> {
-        let jailed = self.running(machine)?.jailed;
+        let jailed = self.awake(machine)?;
         if jailed.class().devices() == Devices::None {
             let message = format!("machine {machine} is not a Linux guest");
             let remedy = "fork a machine from a template (farfork template ls)".to_owned();
@@ -232,15 +295,15 @@ impl Machines for KvmEngine {
     }
 
     fn plug(&self, machine: MachineId, plug: Plug) -> Result<Link, EngineError> {
-        links::plug(&self.running(machine)?.jailed, plug)
+        links::plug(&*self.awake(machine)?, plug)
     }
 
     fn set_running(&self, machine: MachineId, is_to_run: bool) -> Result<(), EngineError> {
-        self.running(machine)?.jailed.set_running(is_to_run).map_err(pool_error)
+        self.set_paused(machine, !is_to_run, |jailed| jailed.set_running(is_to_run))
     }
 
     fn interrupt(&self, machine: MachineId) -> Result<(), EngineError> {
-        self.running(machine)?.jailed.interrupt().map_err(pool_error)
+        self.set_paused(machine, true, Jailed::interrupt)
     }
 
     fn fork(&self, image: ImageId, ids: &[MachineId], options: ForkOptions<'_>) -> Vec<Result<Forked, EngineError>> {
@@ -268,7 +331,7 @@ impl Machines for KvmEngine {
                 None => {
                     let (tenant, pattern_pages) = (known.tenant.clone(), known.pattern_pages);
                     Machine::Running(Running {
-                        jailed: Arc::new(jailed),
+                        machine: self.adopt(Arc::new(jailed)),
                         image,
                         base: Arc::clone(&base),
                         tenant,
@@ -284,6 +347,35 @@ impl Machines for KvmEngine {
         outcomes.into_iter().zip(ids).map(keep).collect()
     }
 
+    fn parks(&self) -> bool {
+        self.parking.is_enabled()
+    }
+
+    fn fork_later(&self, sibling: MachineId, ids: &[MachineId], limit_bytes: Option<u64>, identify: Identify) -> bool {
+        let Ok(running) = self.running(sibling) else { return false };
+        // Another node may no longer have the image when a child is used.
+        let is_local = running.base.unsettled().is_none_or(|host_image| host_image.stored().is_some());
+        if !is_local || !has_nothing_to_do(&|| self.connect(sibling).ok()) {
+            return false;
+        }
+
+        // This makes the image hot.
+        let Ok((known, base)) = self.open_for_fork(running.image, 1, 0) else { return false };
+        self.fill_if_hot(&known, &base);
+
+        let start = Arc::new(Start { image: Arc::clone(&base), limit_bytes, identify });
+        let mut state = self.lock();
+        for id in ids {
+            let machine = Parkable::new(*id, Form::Unstarted(Arc::clone(&start)));
+            state.machines.insert(*id, Machine::Running(Running { machine, base: Arc::clone(&base), ..running.clone() }));
+        }
+        true
+    }
+
+    fn set_room(&self, bytes: u64) {
+        self.parking.set_room(bytes);
+    }
+
     fn take_spares(&self, request: &SpareRequest) -> Vec<(MachineId, Identified)> {
         let mut state = self.lock();
         let Some(known) = state.images.get_mut(&request.image).filter(|known| known.damage().is_none()) else {
@@ -294,9 +386,8 @@ impl Machines for KvmEngine {
         known.used = Instant::now();
         let register = |Spare { jailed, identified }: Spare| {
             let (id, base, tenant) = (jailed.id(), Arc::clone(&base), tenant.clone());
-            state
-                .machines
-                .insert(id, Machine::Running(Running { jailed, image: request.image, base, tenant, pattern_pages: None }));
+            let running = Running { machine: self.adopt(jailed), image: request.image, base, tenant, pattern_pages: None };
+            state.machines.insert(id, Machine::Running(running));
             (id, identified)
         };
         spares.into_iter().map(register).collect()
@@ -321,23 +412,20 @@ impl Machines for KvmEngine {
     }
 
     fn freeze(&self, machine: MachineId, egress: Option<api::wire::Egress>) -> Result<(ImageFacts, Freeze), EngineError> {
-        let Running { jailed, tenant, pattern_pages, .. } = self.running(machine)?;
-        let frozen = jailed.freeze_with(crate::egress::encode(egress.as_ref())).map_err(pool_error)?;
-        let mut known = KnownImage::new(frozen.image, tenant, pattern_pages);
-        known.machine = Some(machine);
-        let facts = self.keep(known)?;
-        let report = frozen.report;
-        let freeze = Freeze {
-            stall_us: microseconds(report.stall),
-            copy_us: microseconds(report.copy),
-            dirty_pages: report.dirty_pages,
-            copied_extents: report.copied_extents,
-        };
-        Ok((facts, freeze))
+        self.freeze_by(machine, |jailed| jailed.freeze_with(crate::egress::encode(egress.as_ref())))
+    }
+
+    fn freeze_for_few(
+        &self,
+        machine: MachineId,
+        egress: Option<api::wire::Egress>,
+    ) -> Result<(ImageFacts, Freeze), EngineError> {
+        self.freeze_by(machine, |jailed| jailed.freeze_for_few(crate::egress::encode(egress.as_ref())))
     }
 
     fn verify(&self, machine: MachineId) -> Result<u64, EngineError> {
-        let Running { jailed, pattern_pages, .. } = self.running(machine)?;
+        let pattern_pages = self.running(machine)?.pattern_pages;
+        let jailed = self.awake(machine)?;
         let Some(pages) = pattern_pages else {
             return Err(EngineError {
                 kind: ErrorKind::WrongProof,
@@ -361,7 +449,7 @@ impl Machines for KvmEngine {
 
     #[cfg(feature = "bench")]
     fn probe(&self, machine: MachineId, commands: &[Command]) -> Result<Vec<super::engine::Probed>, EngineError> {
-        let jailed = self.running(machine)?.jailed;
+        let jailed = self.awake(machine)?;
         let each = |command: &Command| {
             let began = std::time::Instant::now();
             let reply = jailed.call(0, *command).map_err(pool_error)?;
@@ -373,14 +461,27 @@ impl Machines for KvmEngine {
     fn kill(&self, machine: MachineId) -> Result<(), EngineError> {
         let removed = self.lock().machines.remove(&machine);
         if let Some(Machine::Running(running)) = &removed {
-            // Kill explicitly. Dropping this reference is not enough, because concurrent calls may hold others.
-            running.jailed.kill();
+            running.machine.kill();
+            self.parking.forget(&running.machine);
         }
         removed.map(drop).ok_or_else(|| unknown_machine(machine))
     }
 
     fn usage(&self, machine: MachineId) -> Result<Usage, EngineError> {
-        let jailed = self.running(machine)?.jailed;
+        let parkable = self.running(machine)?.machine;
+        let form = parkable.form();
+        let earlier_us = microseconds(parkable.earlier_cpu());
+        let Form::Awake(jailed) = form else {
+            let bytes = if let Form::Parked(parked) = form { parked.bytes() } else { 0 };
+            return Ok(Usage {
+                pss_bytes: bytes,
+                private_bytes: bytes,
+                cpu_us: earlier_us,
+                is_parked: true,
+                ..Usage::default()
+            });
+        };
+
         let memory = jailed.memory().map_err(|error| EngineError {
             kind: ErrorKind::Internal,
             message: format!("cannot read the memory usage of machine {machine}: {error}"),
@@ -392,7 +493,8 @@ impl Machines for KvmEngine {
             private_bytes,
             page_table_bytes,
             paged_out_bytes: jailed.paged_out_bytes(),
-            cpu_us: microseconds(cpu),
+            cpu_us: earlier_us + microseconds(cpu),
+            is_parked: false,
             faults: jailed.faults(),
         })
     }
@@ -401,12 +503,23 @@ impl Machines for KvmEngine {
         self.measure_machines()
     }
 
+    fn parked(&self) -> HashSet<MachineId> {
+        let is_parked = |machine: &Machine| match machine {
+            Machine::Running(running) => !matches!(running.machine.peek(), Form::Awake(_)),
+            Machine::Gone { .. } => false,
+        };
+        self.lock().machines.iter().filter(|(_, machine)| is_parked(machine)).map(|(id, _)| *id).collect()
+    }
+
     fn cpu_time(&self, machine: MachineId) -> Option<Duration> {
-        self.running(machine).ok()?.jailed.cpu_time().ok()
+        let machine = self.running(machine).ok()?.machine;
+        let own = if let Form::Awake(jailed) = machine.peek() { jailed.cpu_time().ok()? } else { Duration::ZERO };
+        Some(machine.earlier_cpu() + own)
     }
 
     fn page_out(&self, machine: MachineId, cause: PageOutCause) -> Result<u64, EngineError> {
-        self.running(machine)?.jailed.page_out(cause).map_err(pool_error)
+        let Form::Awake(jailed) = self.running(machine)?.machine.form() else { return Ok(0) };
+        jailed.page_out(cause).map_err(pool_error)
     }
 
     fn page_out_room_bytes(&self) -> u64 {
@@ -415,22 +528,35 @@ impl Machines for KvmEngine {
     }
 
     fn changed_bytes(&self, machine: MachineId) -> u64 {
-        self.running(machine).map_or(0, |running| running.jailed.changed_bytes())
+        match self.peek(machine) {
+            Form::Awake(jailed) => jailed.changed_bytes(),
+            Form::Parked(parked) => parked.written_bytes(),
+            Form::Unstarted(_) | Form::Killed => 0,
+        }
     }
 
     fn written_bytes(&self, machine: MachineId) -> u64 {
-        self.running(machine).map_or(0, |running| running.jailed.written_bytes())
+        match self.peek(machine) {
+            Form::Awake(jailed) => jailed.written_bytes(),
+            Form::Parked(parked) => parked.written_bytes(),
+            Form::Unstarted(_) | Form::Killed => 0,
+        }
     }
 
     fn mapped_bytes(&self, machine: MachineId) -> u64 {
-        self.running(machine).map_or(0, |running| running.jailed.mapped_bytes())
+        if let Form::Awake(jailed) = self.peek(machine) { jailed.mapped_bytes() } else { 0 }
     }
 
     fn limit_rates(&self, machine: MachineId, limits: api::wire::RateLimits) -> Result<(), EngineError> {
         let [disk, network] =
             [limits.disk_bytes_per_second, limits.network_bytes_per_second].map(|rate| NonZeroU64::new(rate?));
         let limits = vm::pool::RateLimits { cpu_millis: limits.cpu_millis, disk, network };
-        self.running(machine)?.jailed.limit_rates(limits).map_err(pool_error)
+
+        let machine = self.running(machine)?.machine;
+        let jailed = self.parking.wake(&machine)?;
+        jailed.limit_rates(limits).map_err(pool_error)?;
+        machine.set_limits(limits);
+        Ok(())
     }
 
     fn can_limit_cpu(&self) -> bool {
@@ -438,7 +564,11 @@ impl Machines for KvmEngine {
     }
 
     fn flows(&self, machine: MachineId) -> Result<Vec<vm::Flow>, EngineError> {
-        self.running(machine)?.jailed.flows().map_err(pool_error)
+        match self.running(machine)?.machine.form() {
+            Form::Awake(jailed) => jailed.flows().map_err(pool_error),
+            Form::Parked(parked) => Ok(parked.flows()),
+            Form::Unstarted(_) | Form::Killed => Ok(Vec::new()),
+        }
     }
 
     fn rename_machine(&self, from: MachineId, to: MachineId) -> Result<(), EngineError> {
@@ -456,22 +586,22 @@ impl Machines for KvmEngine {
     }
 
     fn attach_volume(&self, machine: MachineId, volume: &vm::disk::Volume) -> Result<usize, EngineError> {
-        self.running(machine)?.jailed.attach(volume).map_err(pool_error)
+        self.awake(machine)?.attach(volume).map_err(pool_error)
     }
 
     fn detach_volume(&self, machine: MachineId, path: &str) -> Result<(), EngineError> {
-        self.running(machine)?.jailed.detach(path).map_err(pool_error)
+        self.awake(machine)?.detach(path).map_err(pool_error)
     }
 
     fn promote_volume(&self, machine: MachineId, volume: &vm::disk::Volume) -> Result<(), EngineError> {
-        self.running(machine)?.jailed.promote(volume).map_err(pool_error)
+        self.awake(machine)?.promote(volume).map_err(pool_error)
     }
 
     fn console(&self, machine: MachineId) -> Result<(Vec<u8>, u64), EngineError> {
         if let Some(Machine::Gone { console, .. }) = self.lock().machines.get(&machine) {
             return Ok(console.clone());
         }
-        self.running(machine)?.jailed.console().map_err(pool_error)
+        self.running(machine)?.machine.form().console().map_err(pool_error)
     }
 
     fn ended(&self) -> Receiver<(MachineId, Ended)> {
@@ -502,6 +632,7 @@ impl Engine for KvmEngine {
     fn stop(&self) {
         self.maintenance.stop();
         self.spares.stop();
+        self.parking.stop();
         self.lock().machines.clear();
         self.pool.stop();
         self.pager.stop();

@@ -5,8 +5,8 @@ use metrics::{describe_counter, describe_gauge, describe_histogram};
 use super::{
     CERTIFICATE_EXPIRES, CONNECTIONS, COPIED, CPU, ENDS, FAILURES, FAULT, FORK_FIRST, FORK_READY, FORK_STAGE, FORKS,
     FREEZE_STALL, HASHED, HEDGES, HOST_IMAGES, IMAGES, JOBS, KILLS, MACHINES, NODES, NODES_NEEDED, OPEN, PAGE_BYTES, PAGED_OUT,
-    POISONED, QUARANTINES, QUORUM, READ_LEASES, REFUSED_PEERS, REQUESTS, SCRUB_OVERDUE, SHELLS, STORE_BYTES, STORE_CORRUPT,
-    STORE_DAMAGED, TASK_ENDS, TASKS, USER_CONNECTIONS, WORKERS_WANTED,
+    PARKS, POISONED, QUARANTINES, QUORUM, READ_LEASES, REFUSED_PEERS, REQUESTS, SCRUB_OVERDUE, SHELLS, STORE_BYTES,
+    STORE_CORRUPT, STORE_DAMAGED, TASK_ENDS, TASKS, USER_CONNECTIONS, WAKES, WORKERS_WANTED,
 };
 
 /// Registers the description of each metric with the recorder.
@@ -30,6 +30,8 @@ pub fn describe() {
     describe_counter!(FAILURES, "Rejected or failed requests, and children that could not be forked. `code`: error code");
     describe_counter!(KILLS, "Machines killed on request. They are also counted in farfork_ends_total");
     describe_counter!(PAGED_OUT, "Memory of idle machines that was moved to disk");
+    describe_counter!(PARKS, "Times that an idle machine has given up its process");
+    describe_counter!(WAKES, "Times that a parked machine has been given a new process");
     describe_counter!(COPIED, "RAM that was copied to make images of machines, and to give children their loose pages");
     describe_counter!(HASHED, "RAM that was hashed for the manifests of images");
     describe_counter!(ENDS, "Machines that exited or were killed. `reason`: reason code");

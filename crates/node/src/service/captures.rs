@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use types::{FullName, ImageId};
 
+use super::machines::Expected;
 use super::machines::Machines;
 use super::{Offer, Service};
 use crate::error::NodeError;
@@ -57,7 +58,7 @@ impl Service {
     /// # Errors
     /// [`NodeError`] if the machine has ended or cannot be frozen.
     pub fn capture(&self, guard: &MachineGuard) -> Result<Capture, NodeError> {
-        self.freeze_branch(guard.id()).map(|(image, _)| Capture(image))
+        self.freeze_branch(guard.id(), Expected::AnyUse).map(|(image, _)| Capture(image))
     }
 
     /// Records that all children of a capture have been started on this node. Does not block.

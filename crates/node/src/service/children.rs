@@ -16,9 +16,9 @@ use super::machines::Machines;
 use super::{Outcome, batch_outcome, in_parallel};
 use crate::engine::{Ended, EngineError, ErrorKind, ForkOptions, ForkTimes, Forked, SpareRequest};
 use crate::error::NodeError;
-use crate::guest::blocking::BlockingClient;
+use crate::guest::blocking::{AgentError, BlockingClient};
 use crate::guest::guest_error;
-use crate::guest::identity::{self, Fork, Identified, Subject};
+use crate::guest::identity::{self, Fork, Identified, Readiness, Reconnect, Subject};
 use crate::history;
 use crate::metrics;
 use crate::published::{Ports, Published};
@@ -31,6 +31,9 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Number of children with an agent that start at once, for each of the host's processors.
 const WAVE_PER_CPU: usize = 64;
+
+/// In a fork of more children than this, those of a template that has nothing to do start at their first use.
+const AT_ONCE_MAX: usize = 8;
 
 type Children = Outcome<Child, MachineId>;
 
@@ -87,15 +90,29 @@ impl Machines {
         if has_agent {
             // A guest that waits for its identity uses the processors too, so a large fork starts its children in waves.
             let size = WAVE_PER_CPU * crate::cores::count();
-            options.reserved = ids.len().saturating_sub(size);
-            for wave in ids.chunks(size) {
+            let has_no_input = rules.is_none() && spec.settings.ports.is_empty() && !spec.settings.awaits_variables;
+            let is_branch = matches!(spec.from, ForkFrom::Machine(_));
+            let may_wait = self.engine.parks() && spares.is_some() && has_no_input && !is_branch && ids.len() > AT_ONCE_MAX;
+            // The first child shows whether the others can wait.
+            let (first, others) = ids.split_at(usize::from(may_wait));
+
+            options.reserved = if may_wait { 0 } else { ids.len().saturating_sub(size) };
+            for wave in first.chunks(1).chain(others.chunks(size)) {
                 let started = self.start_children(image, wave, (spec, options), claim_bytes, &mut failures);
                 running.extend(self.assign_identities(started, fork, rules.as_ref(), &spec.settings, &mut failures));
-                if running.is_empty() {
+                if running.is_empty() && wave != first {
                     // The whole fork fails with the first wave's error.
                     break;
                 }
                 (options.reserved, options.waited) = (0, began.elapsed());
+
+                if wave == first {
+                    if self.fork_later(first[0], others, (image, spec), claim_bytes, began) {
+                        running.extend(others);
+                        break;
+                    }
+                    options.reserved = others.len().saturating_sub(size);
+                }
             }
         } else {
             running = self.start_children(image, &ids, (spec, options), claim_bytes, &mut failures);
@@ -138,6 +155,44 @@ impl Machines {
         }
         let children = machines.iter().map(|of| describe_child(of, warnings.remove(&of.forked.id).unwrap_or_default()));
         Ok((children.collect(), failures))
+    }
+
+    /// Registers children that start at their first use, if their `sibling` has nothing to do. Returns whether it has.
+    fn fork_later(
+        &self,
+        sibling: MachineId,
+        ids: &[MachineId],
+        (image, spec): (&Image, &ForkSpec),
+        claim_bytes: u64,
+        began: Instant,
+    ) -> bool {
+        let registry = Arc::downgrade(&self.registry);
+        let identify = Box::new(move |id: MachineId, connect: Reconnect<'_>| {
+            let fork = Fork { since: Instant::now(), children: 1 };
+            let readiness = identity::assign(connect().ok_or(AgentError::Gone)?, connect, id, None, fork)?;
+            if let Some(registry) = registry.upgrade() {
+                registry.ready(id, readiness);
+            }
+            Ok(())
+        });
+
+        let readiness = self.known(sibling).and_then(|machine| machine.readiness);
+        let allows_waiting = readiness.is_some_and(|readiness| readiness.allows_spares(false));
+        if !allows_waiting || !self.engine.fork_later(sibling, ids, spec.limit_bytes, identify) {
+            return false;
+        }
+
+        let after = began.elapsed();
+        for id in ids {
+            let times = ForkTimes { first: after, shell: after, ..ForkTimes::default() };
+            self.register_child(Forked { id: *id, times }, image, spec, claim_bytes);
+            let hostname = identity::hostname(*id);
+            self.registry.ready(*id, Readiness { after, link: None, was_gated: true, hostname, steps: Vec::new() });
+        }
+
+        // This releases their claims, before the next fork is placed.
+        self.measure();
+        true
     }
 
     /// Starts and registers spare children, if the engine has some. Returns those that run; a new child replaces one that fails.

@@ -10,6 +10,7 @@ use types::{Digest, FullName, MachineId, Tenant};
 use vm::Class;
 use vm::class::Devices;
 
+use super::machines::Expected;
 use super::{Service, check_count};
 use crate::engine::{Freeze, Guest, ImageFacts, OpenSpec, no_guest_network};
 use crate::error::NodeError;
@@ -17,6 +18,9 @@ use crate::peers::HOLDERS_MAX;
 use crate::registry::{Image, Origin};
 use crate::settings::{MachineSettings, check_mount, mount_error};
 use api::NodeAddress;
+
+/// A branch with more children than this gets a layer, which they share, even if its machine has written little.
+const FEW_CHILDREN_MAX: u64 = 8;
 
 /// Base timeout for a fork on another node. That node first has to fetch the image's head (its metadata) and start worker
 /// processes.
@@ -116,7 +120,8 @@ impl Service {
             return Err(NodeError::NoNat);
         }
         self.admit_fork(spec, spec.count)?;
-        let (image, freeze) = self.origin_of(spec)?;
+        let expected = if spec.count <= FEW_CHILDREN_MAX { Expected::FewChildren } else { Expected::AnyUse };
+        let (image, freeze) = self.origin_of(spec, expected)?;
         self.images.mark_used(image.facts.id);
         let image_after = began.elapsed();
         let checked = check_image(&image, spec).and_then(|()| check_mounts(&image.facts, &spec.settings));
@@ -172,13 +177,13 @@ impl Service {
     }
 
     /// Freezes a machine into an image whose children are its branches.
-    pub(super) fn freeze_branch(&self, id: MachineId) -> Result<(Image, Freeze), NodeError> {
-        let (facts, freeze) = self.machines.freeze(id)?;
+    pub(super) fn freeze_branch(&self, id: MachineId, expected: Expected) -> Result<(Image, Freeze), NodeError> {
+        let (facts, freeze) = self.machines.freeze(id, expected)?;
         let inheritance = self.machines.inheritance(id, facts.id);
         Ok((self.images.register(Image { inheritance, ..Image::new(facts, Origin::Machine(id), None) }), freeze))
     }
 
-    pub(super) fn origin_of(&self, spec: &ForkSpec) -> Result<(Image, Option<Freeze>), NodeError> {
+    pub(super) fn origin_of(&self, spec: &ForkSpec, expected: Expected) -> Result<(Image, Option<Freeze>), NodeError> {
         let tenant = || spec.tenant.clone().unwrap_or_default();
         match &spec.from {
             ForkFrom::Guest(guest, class) => {
@@ -187,7 +192,7 @@ impl Service {
             }
             ForkFrom::Image(given) => Ok((self.images.find(given, spec.tenant.as_ref())?, None)),
             ForkFrom::Template(name) => Ok((self.images.template_image(name)?, None)),
-            ForkFrom::Machine(id) => self.freeze_branch(*id).map(|(image, freeze)| (image, Some(freeze))),
+            ForkFrom::Machine(id) => self.freeze_branch(*id, expected).map(|(image, freeze)| (image, Some(freeze))),
             ForkFrom::Remote { image, holders } => {
                 self.network()?;
                 if holders.is_empty() || holders.len() > HOLDERS_MAX {

@@ -57,6 +57,14 @@ pub struct MachineView {
     pub residency: Option<Residency>,
 }
 
+/// The expected use of an image.
+#[derive(Clone, Copy)]
+pub(super) enum Expected {
+    /// A few children on this node.
+    FewChildren,
+    AnyUse,
+}
+
 /// The killed machines, and those that could not be killed.
 pub type Killed = Outcome<MachineId, MachineId>;
 
@@ -322,7 +330,11 @@ impl Machines {
     #[must_use]
     pub fn taken(&self) -> Resources {
         let (machines, vcpus, claimed_bytes) = self.registry.taken();
-        let memory_bytes = claimed_bytes.saturating_add(self.accounts().uncounted_bytes());
+        let accounts = self.accounts();
+        let memory_bytes = claimed_bytes.saturating_sub(accounts.unused_claim_bytes).saturating_add(accounts.uncounted_bytes());
+        let vcpus = vcpus.saturating_sub(accounts.parked_vcpus);
+        drop(accounts);
+
         Resources { memory_bytes, cpu_millis: vcpus * self.vcpu_millis.load(Ordering::Relaxed), machines }
     }
 
@@ -354,12 +366,15 @@ impl Machines {
     }
 
     /// Freezes a running machine. Its vCPUs may be stopped, and its agent is not needed.
-    pub(super) fn freeze(&self, id: MachineId) -> Result<(ImageFacts, Freeze), NodeError> {
+    pub(super) fn freeze(&self, id: MachineId, expected: Expected) -> Result<(ImageFacts, Freeze), NodeError> {
         let mounting = self.registry.running_machine(id)?.mounting;
         let _no_mounts = mounting.read();
 
         let egress = self.registry.running_machine(id)?.egress_lists();
-        let (facts, freeze) = self.engine.freeze(id, egress)?;
+        let (facts, freeze) = match expected {
+            Expected::FewChildren => self.engine.freeze_for_few(id, egress)?,
+            Expected::AnyUse => self.engine.freeze(id, egress)?,
+        };
         metrics::frozen(&freeze);
         Ok((facts, freeze))
     }

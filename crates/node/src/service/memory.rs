@@ -36,6 +36,8 @@ const PAGE_OUT_ROUND: Duration = Duration::from_millis(250);
 const PAGE_OUT_PART_MIN: u64 = 1 << 20;
 /// Idle time after which placement no longer counts the memory that a machine uses beyond its claim.
 const UNCOUNTED_AFTER: Duration = Duration::from_secs(5);
+/// Wakes leave this fraction of the limit free, for the work that the woken machines then do.
+const WAKE_HEADROOM_SHARE: u64 = 16;
 
 /// The node's memory limit, and the most recent measurement of its memory use.
 #[derive(Default)]
@@ -47,6 +49,10 @@ pub(super) struct Accounts {
     pub(super) machine_bytes: u64,
     task_bytes: u64,
     unclaimed_bytes: u64,
+    /// The claims of parked machines without a memory limit, which count only as their patches.
+    pub(super) unused_claim_bytes: u64,
+    /// The vCPUs of those machines, which do not count either.
+    pub(super) parked_vcpus: u64,
     image_bytes: u64,
     /// The part of `image_bytes` that only retained branches of other nodes' machines use. Placement counts it as free.
     retained_bytes: u64,
@@ -62,6 +68,8 @@ pub(super) struct Accounts {
 struct Measured {
     bytes: u64,
     claim_bytes: u64,
+    /// The machine's claim, if that does not count because the machine is parked. `claim_bytes` is then 0.
+    unused_claim_bytes: u64,
     is_task: bool,
     /// Whether the machine has been idle for a while, so that the node would page it out to make room.
     is_pageable: bool,
@@ -94,6 +102,7 @@ impl Accounts {
     fn add(&mut self, id: MachineId, machine: Measured) {
         self.machines.insert(id, machine);
         self.machine_bytes += machine.bytes;
+        self.unused_claim_bytes += machine.unused_claim_bytes;
         if machine.is_task {
             self.task_bytes += machine.bytes;
         } else if !machine.is_pageable {
@@ -105,6 +114,7 @@ impl Accounts {
     pub(super) fn remove(&mut self, id: MachineId) {
         let Some(machine) = self.machines.remove(&id) else { return };
         self.machine_bytes -= machine.bytes;
+        self.unused_claim_bytes -= machine.unused_claim_bytes;
         if machine.is_task {
             self.task_bytes -= machine.bytes;
         } else if !machine.is_pageable {
@@ -133,10 +143,10 @@ impl Accounts {
     }
 
     /// Selects the machines to kill in order to free `excess_bytes`. Machines that exceed their reserved memory the most come
-    /// first.
+    /// first. Parked ones free too little.
     fn victims(&self, mut excess_bytes: u64, spared: &HashSet<MachineId>) -> Vec<(MachineId, Measured)> {
         let mut machines: Vec<_> = self.machines.iter().map(|(id, machine)| (*id, *machine)).collect();
-        machines.retain(|(id, _)| !spared.contains(id));
+        machines.retain(|(id, machine)| !spared.contains(id) && machine.unused_claim_bytes == 0);
         if excess_bytes > self.machine_bytes - self.bytes_of(spared) {
             // The images alone exceed the limit, so killing every machine would not help. Kill only machines that exceed their
             // reserved memory.
@@ -325,14 +335,25 @@ impl Machines {
             pageable.clear();
         }
         self.measure_images();
+        let mut parked = self.engine.parked();
+        let parked_vcpus = self.registry.retain_unlimited(&mut parked);
+
         let mut accounts = self.accounts();
         accounts.machines.clear();
+        accounts.unused_claim_bytes = 0;
+        accounts.parked_vcpus = parked_vcpus;
         (accounts.machine_bytes, accounts.task_bytes, accounts.unclaimed_bytes) = (0, 0, 0);
         // List the machines while holding the `accounts` lock, so that a machine that has just ended is not added back.
         for (id, claim_bytes, is_task) in self.registry.claims() {
             let bytes = used.get(&id).map_or(0, |(bytes, _)| *bytes);
-            accounts.add(id, Measured { bytes, claim_bytes, is_task, is_pageable: pageable.contains(&id) });
+            let unused_claim_bytes = if parked.contains(&id) && !is_task { claim_bytes } else { 0 };
+            let claim_bytes = claim_bytes - unused_claim_bytes;
+            accounts.add(id, Measured { bytes, claim_bytes, unused_claim_bytes, is_task, is_pageable: pageable.contains(&id) });
         }
+
+        let limit_bytes = accounts.limit_bytes.unwrap_or(u64::MAX);
+        let used_bytes = accounts.machine_bytes + accounts.image_bytes;
+        self.engine.set_room((limit_bytes - limit_bytes / WAKE_HEADROOM_SHARE).saturating_sub(used_bytes));
     }
 
     /// Measures the memory of all images, including retained ones.

@@ -6,6 +6,7 @@ use control::catalog::names;
 use control::state::ImageKey;
 use types::{FullName, MachineId, Reason};
 
+use super::machines::Expected;
 use super::{ImageView, Service};
 use crate::error::NodeError;
 use crate::registry::{Image, Machine, MachineGuard, Origin};
@@ -32,7 +33,7 @@ impl Service {
     }
 
     fn freeze_and_save(&self, id: MachineId, name: impl Fn(&ImageKey) -> FullName) -> Result<(Image, ImageKey), NodeError> {
-        let (facts, _) = self.machines.freeze(id)?;
+        let (facts, _) = self.machines.freeze(id, Expected::AnyUse)?;
         let image = self.images.register_image(facts, Origin::Machine(id), None);
         let save = || {
             let key = ImageKey { tenant: image.facts.tenant.clone(), digest: self.images.digest_of(image.facts.id)? };

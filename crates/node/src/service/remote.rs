@@ -7,6 +7,7 @@ use types::{Digest, NodeId};
 
 use super::fork::{check_image, check_numbers};
 use super::images::ImageView;
+use super::machines::Expected;
 use super::{ForkFrom, ForkSpec, Service};
 use crate::engine::Freeze;
 use crate::error::NodeError;
@@ -46,7 +47,7 @@ impl Service {
         if spec.from.makes_an_image() {
             self.admit_fork(spec, 0)?;
         }
-        let (image, freeze) = self.origin_of(spec)?;
+        let (image, freeze) = self.origin_of(spec, Expected::AnyUse)?;
         self.images.mark_used(image.facts.id);
         let is_new_image = spec.from.makes_an_image();
         let offered = check_image(&image, spec).and_then(|()| self.offer_image(&image, is_new_image, allows_provisional));

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use control::quota::{Amounts, Holdings};
 use types::Tenant;
 
+use super::machines::Expected;
 use super::{ForkFrom, ForkSpec, Machines, Service};
 use crate::error::NodeError;
 use crate::events::EventLog;
@@ -59,7 +60,7 @@ impl Service {
         let class = match &spec.from {
             ForkFrom::Guest(_, class) => *class,
             ForkFrom::Machine(id) => self.machines.registry.machine(*id)?.class,
-            _ => self.origin_of(spec)?.0.facts.class,
+            _ => self.origin_of(spec, Expected::AnyUse)?.0.facts.class,
         };
         let (memory_bytes, vcpus) = (class.memory().bytes(), class.vcpu_count().into());
         Ok(Amounts { reserved: self.claim_of(spec), memory_bytes, vcpus, builds: 0 })

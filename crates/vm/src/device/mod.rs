@@ -6,7 +6,7 @@ use std::num::NonZeroU64;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustix::event::PollFlags;
@@ -120,6 +120,8 @@ pub struct Bus {
     pub(crate) mapped: Arc<Mutex<MappedPages>>,
     /// Guest RAM, while it is mapped.
     ram: Option<Ram>,
+    /// Whether the state that is restored continues a parked machine, which has lost no streams and keeps its link.
+    is_continued: bool,
 }
 
 /// The virtio devices of a Linux guest.
@@ -164,7 +166,14 @@ impl Bus {
         let line = Line { vm: Arc::clone(vm), number: serial::INTERRUPT };
         let serial = Serial::new(Some(line), output.clone());
         let mapped = Arc::default();
-        Self { serial, doorbell: Doorbell, virtio: Virtio::of(class, vm, output, &mapped), mapped, ram: None }
+        Self {
+            serial,
+            doorbell: Doorbell,
+            virtio: Virtio::of(class, vm, output, &mapped),
+            mapped,
+            ram: None,
+            is_continued: false,
+        }
     }
 
     /// Attaches the machine's memory to the devices, or detaches it before it is unmapped.
@@ -253,6 +262,28 @@ impl Bus {
     pub(crate) fn plug(&mut self, link: OwnedFd, framing: crate::Framing) {
         if let Some(net) = self.virtio.as_mut().and_then(|virtio| virtio.net.as_mut()) {
             net.plug(link, framing, self.ram.as_ref());
+        }
+    }
+
+    pub(crate) fn is_plugged(&self) -> bool {
+        self.virtio.iter().flat_map(|virtio| &virtio.net).any(|net| net.device.is_plugged())
+    }
+
+    /// Whether the saved state of the devices is all that they have, and no frame has passed since this time.
+    pub(crate) fn is_quiet(&self, since: Instant) -> bool {
+        let is_quiet =
+            |virtio: &Virtio| virtio.vsock.device.is_quiet(since) && virtio.net.iter().all(|net| net.device.is_quiet(since));
+        self.virtio.iter().all(is_quiet)
+    }
+
+    /// Prepares the restore of a parked machine's state. The guest is not told about the link, which it had before.
+    pub(crate) fn continue_with(&mut self, link: Option<OwnedFd>, flows: &[virtio::net::flows::Flow]) {
+        self.is_continued = true;
+        let Some(net) = self.virtio.as_mut().and_then(|virtio| virtio.net.as_mut()) else { return };
+
+        net.device.flows = flows.iter().copied().collect();
+        if let Some(link) = link {
+            net.device.plug(link, crate::Framing::Batched);
         }
     }
 
@@ -378,6 +409,11 @@ impl Bus {
         net.as_mut().map_or(Ok(()), |net| restored_virtio(net, devices))?;
         balloon.as_mut().map_or(Ok(()), |balloon| restored_virtio(balloon, devices))?;
         volumes.as_mut().map_or(Ok(()), |volumes| restored_virtio(volumes, devices))?;
+        if self.is_continued {
+            vsock.device.reset();
+            return Ok(());
+        }
+
         // Tell the guest that its vsock streams were reset and its network link changed. This is skipped while a pre-built VM
         // warms up, because it has no guest memory yet.
         if let Some(ram) = &self.ram {

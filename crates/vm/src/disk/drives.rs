@@ -101,6 +101,11 @@ impl Drives {
         self.cache = Some(CacheUser::new(cache));
     }
 
+    /// Stops using a disk cache, which the machine's new worker lacks.
+    pub(super) fn use_no_cache(&mut self) {
+        self.cache = None;
+    }
+
     /// Attaches a volume, and returns its slot.
     ///
     /// # Errors

@@ -232,10 +232,24 @@ fn disk_thread() -> std::thread::Builder {
 impl Attachment {
     /// Gives the worker's machine its disk. This must happen before the guest runs.
     pub(crate) fn insert(&self, machine: MachineId, disk: Disk, cache: Option<Arc<Cache>>) {
-        let mut drives = Drives::new(disk, Arc::clone(&self.space));
-        if let Some(cache) = cache {
-            *self.cache.lock() = Arc::downgrade(&cache);
-            drives.use_cache(cache);
+        self.insert_drives(machine, Drives::new(disk, Arc::clone(&self.space)), cache);
+    }
+
+    /// Takes the drives of a paused machine away, for its next worker.
+    pub(crate) fn take_drives(&self) -> Option<Drives> {
+        let (_, mut drives) = self.drives.lock().take()?;
+        drives.drop_caches();
+        Some(drives)
+    }
+
+    /// Like [`Self::insert`], with the drives of an earlier worker.
+    pub(crate) fn insert_drives(&self, machine: MachineId, mut drives: Drives, cache: Option<Arc<Cache>>) {
+        match cache {
+            Some(cache) => {
+                *self.cache.lock() = Arc::downgrade(&cache);
+                drives.use_cache(cache);
+            }
+            None => drives.use_no_cache(),
         }
         *self.drives.lock() = Some((machine, drives));
     }
@@ -248,6 +262,11 @@ impl Attachment {
     /// Whether a request of the machine is being served.
     pub(crate) fn is_busy(&self) -> bool {
         self.threads.lock().busy > 0
+    }
+
+    /// Whether a request has been served within about [`IDLE_TIMEOUT`].
+    pub(crate) fn has_been_busy(&self) -> bool {
+        self.threads.lock().all > 0
     }
 
     /// Returns the total of all reads that were mapped from the disk cache.

@@ -17,12 +17,13 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 use thiserror::Error;
+use types::extents::Overlay;
 use types::{EXTENT_LEN, EXTENT_SIZE, ExtentIndex, PAGE_SIZE, Source};
 
 use super::changes::Changes;
 use super::copier_link::CopierLink;
 use super::loose::PAGE_LEN;
-use super::plan::{Policy, plan};
+use super::plan::{Policy, plan, plan_loosely};
 use super::{ImageRegion, Layer};
 use crate::counters::COPIED_BYTES;
 use crate::host_image::{AwaitError, HostImage};
@@ -88,6 +89,15 @@ struct Part {
 impl Assembly {
     /// Plans the new regions.
     pub(crate) fn new(inputs: Inputs<'_>) -> Self {
+        Self::planned(inputs, plan)
+    }
+
+    /// Like [`Self::new`], but makes all pages loose that can be.
+    pub(crate) fn of_loose_pages(inputs: Inputs<'_>) -> Self {
+        Self::planned(inputs, plan_loosely)
+    }
+
+    fn planned(inputs: Inputs<'_>, plan: fn(&ImageRegion, &Changes, Policy) -> Overlay) -> Self {
         let Inputs { previous, changes, layers, copier, arriving, policy } = inputs;
         let mut parts = Vec::with_capacity(previous.len());
         for ((previous, changes), layer) in previous.iter().zip(changes).zip(layers) {

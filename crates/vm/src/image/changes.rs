@@ -37,6 +37,11 @@ impl Changes {
         1024 + class.memory().bytes() / EXTENT_SIZE * 4
     }
 
+    /// Returns the number of written pages in all regions.
+    pub(crate) fn written_count(regions: &[Self]) -> u64 {
+        regions.iter().map(|changes| changes.written.len()).sum()
+    }
+
     /// Encodes the changes of all regions.
     pub(crate) fn encode(regions: &[Self]) -> Vec<u8> {
         postcard::to_vec(regions).expect("plain data")

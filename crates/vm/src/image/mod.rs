@@ -24,6 +24,7 @@ use crate::state::{MachineState, StateError};
 use assembly::{Assembly, Incomplete};
 use checked::Checked;
 use dependent::{Dependent, Dependents};
+use patch::Patch;
 use wire::WireImage;
 
 pub(crate) mod assembly;
@@ -38,6 +39,7 @@ mod layer;
 pub mod load;
 pub(crate) mod loose;
 pub mod manifest;
+pub(crate) mod patch;
 mod plan;
 mod provisional;
 mod region;
@@ -96,6 +98,8 @@ pub struct Image {
     is_opened: bool,
     /// The assembly of the top layers, if the image was put to use before they were complete.
     assembly: Option<Arc<Assembly>>,
+    /// Set if children start from another image and a patch. The regions have the same content, for all other uses.
+    patch: Option<(Arc<Self>, Patch)>,
     dependents: Dependents,
 }
 
@@ -165,6 +169,7 @@ impl Image {
             host_image,
             is_opened: false,
             assembly: None,
+            patch: None,
             dependents: Dependents::default(),
         }
     }
@@ -239,6 +244,26 @@ impl Image {
     /// Marks a new image as one whose memory is still being copied.
     pub(crate) fn with_assembly(self, assembly: Arc<Assembly>) -> Self {
         Self { assembly: Some(assembly), ..self }
+    }
+
+    /// Records that a new image equals `base` with a patch.
+    pub(crate) fn with_patch(self, base: Arc<Self>, patch: Patch) -> Self {
+        Self { patch: Some((base, patch)), ..self }
+    }
+
+    /// Returns the image whose memory the children map: the base of this one's patch, or else this one.
+    pub(crate) fn patch_base(self: &Arc<Self>) -> &Arc<Self> {
+        self.patch.as_ref().map_or(self, |(base, _)| base)
+    }
+
+    pub(crate) fn patch(&self) -> Option<&Patch> {
+        self.patch.as_ref().map(|(_, patch)| patch)
+    }
+
+    /// Whether the children start from another image and a patch.
+    #[must_use]
+    pub fn is_patch(&self) -> bool {
+        self.patch.is_some()
     }
 
     pub(crate) fn assembly(&self) -> Option<&Arc<Assembly>> {

@@ -80,6 +80,13 @@ pub(super) fn plan(previous: &ImageRegion, changes: &Changes, policy: Policy) ->
     planner.overlay(replaced.into_iter().chain(compacted))
 }
 
+/// Like [`plan`], for a small branch. Its children map none of the new layer, so that gets only what cannot be loose.
+pub(super) fn plan_loosely(previous: &ImageRegion, changes: &Changes, policy: Policy) -> Overlay {
+    let planner = Planner { previous, map: previous.map.clone(), changes, policy };
+    let written = changes.written.extents().map(|(extent, _)| extent.0);
+    planner.overlay(written.filter(|extent| !planner.supports_loose_pages(*extent)))
+}
+
 struct Planner<'a> {
     previous: &'a ImageRegion,
     /// The previous map, with zero runs for the memory that the guest has freed.

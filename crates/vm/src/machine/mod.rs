@@ -5,6 +5,7 @@ pub(crate) mod frame;
 pub mod freeze;
 pub(crate) mod monitor;
 mod page_out;
+mod park;
 pub(crate) mod rebase;
 mod suspend;
 mod unchanged;

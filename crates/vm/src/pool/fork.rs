@@ -9,7 +9,7 @@ use types::{Guard, MachineId};
 use super::block_logs::Log;
 use super::machine::Jailed;
 use super::mail::Running;
-use super::seats::Prepared;
+use super::seats::{self, Prepared};
 use super::worker::{Worker, cgroup_error};
 use super::{ForkOptions, Inner, PoolError, code, keeper, placer};
 use crate::image::Image;
@@ -75,7 +75,7 @@ pub(super) fn fork_all(
     if let Some(asked_bytes) = options.limit_bytes.filter(|asked| *asked < LIMIT_MIN.min(image.class().memory().bytes())) {
         return ids.iter().map(|_| Err(PoolError::Limit { asked_bytes, least_bytes: LIMIT_MIN })).collect();
     }
-    let mut demand = keeper::Demand::of_children(inner, image, ids.len());
+    let mut demand = keeper::Demand::of_children(inner, image.patch_base(), ids.len());
     // Send all requests before waiting for the first response.
     let sent: Vec<_> = ids.iter().map(|id| send_fork(inner, &mut demand, image, *id, options)).collect();
     // The children of a batch run concurrently, so they share one deadline.
@@ -89,9 +89,15 @@ pub(super) fn fork_all(
         let times = times(started, sent.origin, running);
         Ok((sent.jailed, times))
     };
-    let again = |id| send_fork(inner, &mut keeper::Demand::of(inner, image.class()), image, id, options);
+    let again = |id| {
+        let sent = send_fork(inner, &mut keeper::Demand::of(inner, image.class()), image, id, options)?;
+        if sent.origin.was_prepared {
+            request_report_if_silent(&sent.jailed.worker, Instant::now() + FIRST_EXIT_TIMEOUT);
+        }
+        Ok(sent)
+    };
     let forked = ids.iter().zip(sent).map(|(id, sent)| {
-        let mut was_prepared = sent.as_ref().is_ok_and(|sent| sent.origin.was_prepared);
+        let mut was_prepared = image.is_patch() || sent.as_ref().is_ok_and(|sent| sent.origin.was_prepared);
         let mut forked = when_running(sent);
         let idle = || inner.lock().shelves.get(&image.class()).map_or(0, keeper::Shelf::idle_count);
         for _ in 0..if forked.is_ok() { 0 } else { SHELL_ATTEMPTS + idle() } {
@@ -152,26 +158,43 @@ fn send_fork(
     options: ForkOptions<'_>,
 ) -> Result<Sent, PoolError> {
     let class = image.class();
+    let base = image.patch_base();
     let limit_bytes = options.limit_bytes.unwrap_or(class.memory().bytes()).min(class.memory().bytes());
     let volumes = image.volumes().ok_or_else(|| PoolError::Volume("the image's volumes are not open".to_owned()))?;
     let written = |path: &str| options.written_volumes.iter().find(|volume| volume.mount.path == path);
     let volumes: Vec<_> = volumes.iter().map(|volume| written(&volume.mount.path).unwrap_or(volume).clone()).collect();
     // From here on, the `Jailed` handle owns the worker, so an early return kills the worker.
     let become_child = |worker: Arc<Worker>| {
-        worker.assign(id, image.disk().cloned(), worker.disk_cache(image));
+        worker.assign(id, image.disk().cloned(), worker.disk_cache(base));
         let mut jailed = Jailed::child(id, inner, worker, image, limit_bytes);
         jailed.carried_bytes = options.carried_bytes;
         jailed.inherit_volumes(image.volume_layout(), &volumes)?;
         options.limit_bytes.map_or(Ok(()), |_| jailed.last.limit_memory(0)).map(|()| jailed)
     };
-    if let Some(Prepared { worker, latch, log }) = demand.take_prepared() {
+
+    let mut prepared = demand.take_prepared();
+    let mut had_shell = true;
+    if prepared.is_none() && image.is_patch() {
+        // Only a prepared worker can apply a patch.
+        let worker;
+        (worker, had_shell) = demand.take()?;
+        prepared = Some(seats::prepare(inner, Arc::clone(&worker), base).inspect_err(|_| worker.kill())?);
+    }
+
+    if let Some(Prepared { worker, latch, log }) = prepared {
         let shell_ns = monotonic_ns();
         let jailed = become_child(worker)?;
+        if let Some(patch) = image.patch() {
+            let records = patch.to_file().map_err(|source| PoolError::Step { step: "unpacking a patch", source })?;
+            jailed.request_done(&ToWorker::Patch { state: image.state().encode(), continuation: None }, &[records.as_fd()])?;
+        }
+
         latch.open(id);
         jailed.worker.mail().latch = Some(latch);
-        code::note_fork(inner, image, || log);
-        return Ok(Sent { jailed, origin: Origin { had_shell: true, shell_ns, was_prepared: true } });
+        code::note_fork(inner, base, || log);
+        return Ok(Sent { jailed, origin: Origin { had_shell, shell_ns, was_prepared: true } });
     }
+
     let layers = image.read_only_layers().map_err(|source| PoolError::Step { step: "opening the image read-only", source })?;
     let (worker, had_shell) = demand.take()?;
     let shell_ns = monotonic_ns();

@@ -26,6 +26,7 @@ use crate::disk::Disk;
 use crate::image::assembly::{Assembly, AssemblyError, Incomplete, Inputs};
 use crate::image::changes::Changes;
 use crate::image::copier_link::CopierLink;
+use crate::image::patch::Patch;
 use crate::image::unchanged::{Copying, drop_unchanged};
 use crate::image::{Image, ImageRegion, check_map};
 use crate::machine::{FreezeReport, Frozen};
@@ -44,6 +45,9 @@ const LARGE_REBASE_DELAY: Duration = Duration::from_secs(1);
 /// Time to wait for the exit of a worker whose copier has died, since its reason explains the failure.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Maximum number of written pages of a branch that becomes a patch: 4 MiB. Each child gets its own copy of those that have changed.
+const PATCH_PAGES_MAX: u64 = 1024;
+
 /// A worker's report of a freeze, after validation.
 struct Checked {
     state: MachineState,
@@ -61,6 +65,8 @@ struct Rest {
     /// The regions that the freeze builds on.
     previous: Vec<ImageRegion>,
     should_rebase: bool,
+    /// Whether the image is to be a patch if the machine has written little.
+    wants_patch: bool,
 }
 
 impl Jailed {
@@ -81,14 +87,28 @@ impl Jailed {
     /// # Panics
     /// If they are larger than [`RESTRICTIONS_SIZE_MAX`].
     pub fn freeze_with(&self, restrictions: Vec<u8>) -> Result<Frozen, PoolError> {
+        self.freeze_as(restrictions, false)
+    }
+
+    /// Like [`Self::freeze_with`], for a few children on this host. If the machine has written little, the image is a patch over
+    /// the one that it maps, which needs no copier and no rebase.
+    ///
+    /// # Errors
+    /// As [`Self::freeze`].
+    pub fn freeze_for_few(&self, restrictions: Vec<u8>) -> Result<Frozen, PoolError> {
+        self.freeze_as(restrictions, true)
+    }
+
+    fn freeze_as(&self, restrictions: Vec<u8>, prefers_patch: bool) -> Result<Frozen, PoolError> {
         assert!(restrictions.len() <= RESTRICTIONS_SIZE_MAX);
         let cpu = self.inner.host.cpu_of(self.class());
         let cpu = cpu.map_err(|error| PoolError::Failed(Failure::of(&error, error.remedy())))?.of_images();
 
         let turn = self.last.take_turn();
+        let wants_patch = prefers_patch && self.inner.policy.allows_loose_pages && self.may_be_a_patch(&turn, PATCH_PAGES_MAX);
         match self.image() {
             None => self.freeze_first_parent(&turn, cpu, restrictions),
-            Some(base) => self.freeze_changes(turn, cpu, &base, restrictions),
+            Some(base) => self.freeze_changes(turn, cpu, &base, restrictions, wants_patch),
         }
     }
 
@@ -117,12 +137,19 @@ impl Jailed {
         Ok(Frozen { image, report })
     }
 
-    fn freeze_changes(&self, turn: Turn, cpu: ImageCpu, base: &Image, restrictions: Vec<u8>) -> Result<Frozen, PoolError> {
+    fn freeze_changes(
+        &self,
+        turn: Turn,
+        cpu: ImageCpu,
+        base: &Arc<Image>,
+        restrictions: Vec<u8>,
+        wants_patch: bool,
+    ) -> Result<Frozen, PoolError> {
         base.wait_for_copy()?;
-        let previous = turn.lock().regions.clone().unwrap_or_else(|| base.regions().to_vec());
+        let previous = turn.lock().regions.clone().unwrap_or_else(|| base.patch_base().regions().to_vec());
         let was_first_parent = matches!(*self.backing.lock(), Backing::Image { was_first_parent: true, .. });
         // A copier would inherit the machine's memory but not its userfaultfd, so it could put zeros into an arriving image.
-        let may_fork = base.unsettled().is_none() && self.worker.may_have_processes();
+        let may_fork = !wants_patch && base.unsettled().is_none() && self.worker.may_have_processes();
 
         let link = CopierLink::new(self.class().memory());
         let (copier, sockets) = link.map_err(|source| PoolError::Step { step: "creating a socket", source })?;
@@ -130,12 +157,15 @@ impl Jailed {
         turn.limit_memory(self.class().memory().bytes() + turn.limit_bytes)?;
         // A machine is stopped for a pause or a move, and then killed. Rebasing it would be wasted work.
         let should_rebase = !self.is_stopped.load(Ordering::Acquire);
-        let rest = Rest { copier: Arc::new(copier), previous, should_rebase };
+        let mut rest = Rest { copier: Arc::new(copier), previous, should_rebase, wants_patch };
 
-        let (checked, assembly) = match self.begin_assembly(base, &rest, sockets, may_fork) {
+        let (checked, assembly, patch) = match self.begin_assembly(base, &rest, sockets, may_fork) {
             Ok(begun) => begun,
             Err(error) => return Err(rest.abandon(turn, error)),
         };
+        // Without a rebase, the machine's next patch has the changes of this one too.
+        rest.should_rebase &= patch.is_none();
+
         let Checked { mut state, identity_page, disk, mut report, .. } = checked;
         state.restrictions = restrictions;
         report.copied_extents = assembly.extent_count();
@@ -159,7 +189,10 @@ impl Jailed {
         };
         report.copy = began.elapsed();
 
-        let image = Arc::new(image_of(regions.clone()));
+        let image = Arc::new(match patch {
+            Some(patch) => image_of(regions.clone()).with_patch(Arc::clone(base.patch_base()), patch),
+            None => image_of(regions.clone()),
+        });
         turn.continue_in_background(|turn| rest.conclude(turn, Some(regions)));
         Ok(Frozen { image, report })
     }
@@ -171,7 +204,7 @@ impl Jailed {
         rest: &Rest,
         sockets: [OwnedFd; 2],
         may_fork: bool,
-    ) -> Result<(Checked, Arc<Assembly>), PoolError> {
+    ) -> Result<(Checked, Arc<Assembly>, Option<Patch>), PoolError> {
         let no_memfd = |source| PoolError::Step { step: "memfd_create", source };
         let layers = memfd::new_layers(self.class()).map_err(no_memfd)?;
         let changes_file = memfd::create("farfork-changes", Changes::encoded_size_max(self.class())).map_err(no_memfd)?;
@@ -192,7 +225,12 @@ impl Jailed {
             }
         })?;
         self.drop_unchanged_pages(&mut changes, rest, &layers);
-        checked.report.dirty_pages = changes.iter().map(|changes| changes.written.len()).sum();
+        checked.report.dirty_pages = Changes::written_count(&changes);
+
+        // The worker has copied the pages before its response.
+        let is_small = rest.wants_patch && checked.report.dirty_pages <= PATCH_PAGES_MAX;
+        let patch = is_small.then(|| Patch::between(&rest.previous, &mut changes, &layers)).transpose();
+        let patch = patch.map_err(|source| PoolError::Step { step: "comparing memory with the image", source })?;
 
         let inputs = Inputs {
             previous: &rest.previous,
@@ -202,7 +240,8 @@ impl Jailed {
             arriving: base.unsettled().map(|host_image| (Arc::clone(host_image), self.inner.settings.page_timeout)),
             policy: self.inner.policy,
         };
-        Ok((checked, Arc::new(Assembly::new(inputs))))
+        let assembly = if is_small { Assembly::of_loose_pages(inputs) } else { Assembly::new(inputs) };
+        Ok((checked, Arc::new(assembly), patch))
     }
 
     /// Removes the pages from `changes` that only look written, because the node has served their faults.

@@ -282,7 +282,15 @@ impl Jailed {
     /// # Errors
     /// If the machine stops or the worker times out.
     pub fn plug(&self, link: impl AsFd, framing: crate::Framing) -> Result<(), PoolError> {
-        self.request_done(&ToWorker::Plug(framing), &[link.as_fd()])
+        self.request_done(&ToWorker::Plug(framing), &[link.as_fd()])?;
+
+        // Without a copy the machine is never parked. Closing the last descriptor of a tap would block the pool's thread.
+        let copy = (framing == crate::Framing::Batched).then(|| link.as_fd().try_clone_to_owned().ok()).flatten();
+        let mut mail = self.worker.mail();
+        if mail.ended.is_none() {
+            mail.link = copy;
+        }
+        Ok(())
     }
 
     /// Pauses the machine, or resumes it.
@@ -343,7 +351,7 @@ impl Jailed {
     /// Whether a child that was forked now would get newer shared code than this one has.
     #[must_use]
     pub fn has_outdated_code(&self) -> bool {
-        self.image().is_some_and(|image| super::code::is_outdated(&self.inner, &self.worker, &image))
+        self.image().is_some_and(|image| super::code::is_outdated(&self.inner, &self.worker, image.patch_base()))
     }
 
     /// Number of page faults on memory that had not been fetched from another host yet.

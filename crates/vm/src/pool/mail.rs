@@ -11,7 +11,7 @@ use crate::device::virtio::net::flows::{FLOWS_MAX, Flow};
 use crate::machine::Ended;
 use crate::probe::Reply;
 use crate::sys::latch::Latch;
-use crate::worker::protocol::{Failure, FromWorker, WireFrozen};
+use crate::worker::protocol::{Failure, FromWorker, WireFrozen, WireParked};
 
 /// The latest message of each kind from a worker, and its exit status.
 #[derive(Debug, Default)]
@@ -21,6 +21,11 @@ pub(super) struct Mail {
     pub(super) machine: Option<MachineId>,
     /// The latch that wakes a prepared worker. Kept for the worker's lifetime, since unmapping it would slow the fork.
     pub(super) latch: Option<Latch>,
+    /// A copy of the machine's link to the router, which stays with the node if the machine is parked.
+    pub(super) link: Option<OwnedFd>,
+    /// Whether the machine has run in an earlier worker.
+    pub(super) is_continued: bool,
+    pub(super) parked: Option<Result<Option<Box<WireParked>>, Failure>>,
     pub(super) built: Option<u64>,
     pub(super) running: Option<Running>,
     pub(super) failed: Option<Failure>,
@@ -56,6 +61,7 @@ pub(super) struct Mail {
 struct Awaited {
     answers: [bool; 8],
     frozen: bool,
+    parked: bool,
     console: bool,
     touched: bool,
     flows: bool,
@@ -99,6 +105,11 @@ impl Mail {
             FromWorker::NotFrozen(failure) => {
                 let is_due = std::mem::take(&mut self.awaits.frozen);
                 self.frozen = is_due.then(|| Err(bounded(failure)));
+                is_due
+            }
+            FromWorker::Parked(parked) => {
+                let is_due = std::mem::take(&mut self.awaits.parked);
+                self.parked = is_due.then(|| parked.map_err(bounded));
                 is_due
             }
             FromWorker::Done => {
@@ -162,6 +173,12 @@ impl Mail {
     /// Marks a response to a freeze as expected.
     pub(super) fn await_frozen(&mut self) {
         (self.frozen, self.awaits.frozen) = (None, true);
+    }
+
+    /// Marks a response to a request to park as expected.
+    pub(super) fn await_parked(&mut self) {
+        self.parked = None;
+        self.awaits.parked = true;
     }
 
     /// Marks a reply from this vCPU's probe as expected.

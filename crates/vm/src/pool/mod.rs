@@ -19,6 +19,7 @@ mod keeper;
 mod last_image;
 mod machine;
 mod mail;
+mod park;
 mod placer;
 mod rebase;
 mod resources;
@@ -60,6 +61,7 @@ pub use fork::ForkTimes;
 use keeper::Shelf;
 pub use keeper::machine_cost_bytes;
 pub use machine::Jailed;
+pub use park::Parked;
 pub use resources::{Memory, PageOutCause, RateLimits};
 use worker::Worker;
 

@@ -453,7 +453,9 @@ impl Worker {
         };
         mail.ended = Some(ended.clone());
         mail.pidfd = None;
-        let machine = mail.machine.filter(|_| mail.running.is_some() && !was_killed);
+        mail.link = None;
+        let has_run = mail.running.is_some() || mail.is_continued;
+        let machine = mail.machine.filter(|_| has_run && !was_killed);
         drop(mail);
         self.changed.notify_all();
         // Keep the cgroup, so that it can be removed once the kernel has released its last process.

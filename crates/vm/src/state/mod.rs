@@ -5,6 +5,7 @@ mod restore;
 pub(crate) mod translation;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use kvm_bindings::{
     KVM_IRQCHIP_IOAPIC, KVM_IRQCHIP_PIC_MASTER, KVM_IRQCHIP_PIC_SLAVE, Msrs, kvm_debugregs, kvm_irqchip, kvm_lapic_state,
@@ -257,6 +258,22 @@ impl MachineState {
         Ok(state)
     }
 
+    /// Sets the clocks forward. Timers that expire meanwhile fire as soon as the state is restored.
+    pub(crate) fn advance(&mut self, time: Duration) {
+        let cycles = time.as_nanos() * u128::from(self.tsc_khz) / 1_000_000;
+        self.clock_ns = self.clock_ns.wrapping_add(u64::try_from(time.as_nanos()).unwrap_or(0));
+
+        for vcpu in &mut self.vcpus {
+            for (_, tsc) in vcpu.msrs.iter_mut().filter(|(index, _)| *index == MSR_IA32_TSC) {
+                *tsc = tsc.wrapping_add(u64::try_from(cycles).unwrap_or(0));
+            }
+
+            // A timer that counts down instead of comparing the TSC expires at once. Linux then sets it again.
+            let count = &mut vcpu.lapic[LAPIC_CURRENT_COUNT];
+            *count = (*count).min(1);
+        }
+    }
+
     /// Returns the device set that the saved device states imply. `disk` is the size of the image's disk, if any.
     pub(crate) fn devices(&self, disk: Option<types::DiskSize>) -> Devices {
         crate::device::devices_of(&self.devices, disk)
@@ -345,7 +362,7 @@ const RUNNING_MSRS: [u32; 6] = [MSR_IA32_TSC, MSR_IA32_TSC_DEADLINE, 0xE7, 0xE8,
 #[cfg(feature = "testing")]
 fn lapic_but_timer(words: &[u32]) -> Vec<u32> {
     let mut words = words.to_vec();
-    words[0x39] = 0;
+    words[LAPIC_CURRENT_COUNT] = 0;
     words
 }
 
@@ -357,6 +374,7 @@ const DEVICE_SIZE_MAX: usize = 2048;
 const MSRS_MAX: usize = 1024;
 const XCRS_MAX: usize = 16;
 const LAPIC_REGISTERS: usize = 64;
+const LAPIC_CURRENT_COUNT: usize = 0x39;
 
 /// Reads the state of a paused machine.
 pub(crate) fn capture(core: &Core) -> Result<MachineState, StateError> {

@@ -7,7 +7,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags};
 use rustix::time::Timespec;
@@ -15,7 +15,7 @@ use types::MachineId;
 
 use super::Shared;
 use super::channel::{ReceiveError, Received};
-use super::protocol::{Failure, FromWorker, Onto, ToWorker, WireFrozen};
+use super::protocol::{Continuation, Failure, FromWorker, Onto, ToWorker, WireFrozen, WireParked};
 use crate::device::Interest;
 use crate::host::Host;
 use crate::image::changes::Changes;
@@ -23,6 +23,7 @@ use crate::machine::freeze::{Captured, CopyOrder, FreezeError};
 use crate::machine::{FreezeReport, Machine};
 use crate::page_set::pages_of;
 use crate::probe::{Command, Pending, Probe, ProbeError};
+use crate::state::MachineState;
 use crate::sys::copier::Sockets;
 use crate::sys::process::{close_stdout, exit};
 
@@ -55,6 +56,14 @@ pub(super) struct ForkTimes {
 pub(super) struct Activation {
     pub(super) id: MachineId,
     pub(super) times: ForkTimes,
+}
+
+/// The state with which a prepared machine starts in place of its image's, after a patch.
+#[derive(Debug)]
+pub(super) struct Patched {
+    pub(super) state: Box<MachineState>,
+    /// The time of that state on the monotonic clock, if a parked machine continues.
+    pub(super) parked_ns: Option<u64>,
 }
 
 impl Shared {
@@ -278,6 +287,14 @@ impl Control {
                 // If pausing fails, the machine stops.
                 self.machine.pause().unwrap_or_default();
             }
+            ToWorker::Park { quiet_since_ns } => {
+                let parked = self.park(&descriptors, quiet_since_ns);
+                self.send(&FromWorker::Parked(parked));
+            }
+            ToWorker::Patch { state, continuation } => match self.patch(&state, continuation, descriptors) {
+                Ok(()) => self.send(&FromWorker::Done),
+                Err(error) => super::fail_and_exit(&self.shared, &super::failure("applying a patch", &error)),
+            },
             ToWorker::Resume if self.is_halted => self.send(&FromWorker::Done),
             ToWorker::LetGo => {
                 drop(self.shared.watch.lock().take());
@@ -373,6 +390,44 @@ impl Control {
             }
         }
         false
+    }
+
+    fn park(&mut self, files: &[OwnedFd], quiet_since_ns: u64) -> Result<Option<Box<WireParked>>, Failure> {
+        if files.len() != self.machine.class().regions().len() {
+            return Err(super::failure("receiving the files for the written pages", &rustix::io::Errno::MFILE.into()));
+        }
+        let now = Instant::now();
+        let quiet_since = now - Duration::from_nanos(super::monotonic_ns().saturating_sub(quiet_since_ns));
+
+        let parked = self.machine.park(&self.host, files, quiet_since).map_err(|error| freeze_failure(&error))?;
+        let Some((changes, state)) = parked else { return Ok(None) };
+        let captured_ns = super::monotonic_ns();
+
+        let (console, dropped_bytes) = self.machine.console().contents();
+        let is_plugged = self.machine.is_plugged();
+        let continuation = Continuation { is_plugged, captured_ns, console, dropped_bytes, flows: self.machine.flows() };
+        Ok(Some(Box::new(WireParked { changes: Changes::encode(&changes), state: state.encode(), continuation })))
+    }
+
+    fn patch(&self, state: &[u8], continuation: Option<Box<Continuation>>, descriptors: Vec<OwnedFd>) -> io::Result<()> {
+        let is_plugged = continuation.as_ref().is_some_and(|continuation| continuation.is_plugged);
+        if !self.awaits_latch || descriptors.len() != 1 + usize::from(is_plugged) {
+            return Err(io::ErrorKind::InvalidInput.into());
+        }
+
+        let mut descriptors = descriptors.into_iter();
+        let records = File::from(descriptors.next().expect("counted above"));
+        crate::image::patch::apply(records, self.machine.memory())?;
+
+        let state = Box::new(MachineState::decode(state).map_err(io::Error::other)?);
+        let parked_ns = continuation.as_ref().map(|continuation| continuation.captured_ns);
+        *self.shared.patched.lock() = Some(Patched { state, parked_ns });
+
+        if let Some(continuation) = continuation {
+            self.machine.continue_with(descriptors.next(), &continuation.flows);
+            self.machine.console().replace(continuation.console, continuation.dropped_bytes);
+        }
+        Ok(())
     }
 
     fn page_out(&mut self, descriptors: Vec<OwnedFd>, extents_max: usize, pages_min: u64) -> Result<u64, Failure> {

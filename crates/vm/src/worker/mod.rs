@@ -58,6 +58,8 @@ pub(crate) struct Shared {
     builder: Mutex<Option<JoinHandle<()>>>,
     /// Set when a prepared machine starts, and taken by the control thread.
     activation: Mutex<Option<control::Activation>>,
+    /// Set by the control thread before the latch opens, and taken by the first vCPU's thread.
+    patched: Mutex<Option<control::Patched>>,
     /// The userfaultfd, kept open while memory may be absent: when its last descriptor closes, absent memory becomes zeros.
     watch: Mutex<Option<Watch>>,
     /// The userfaultfd of the shell. It is never closed: without it, the guest would see the stale pages beneath loose ones.
@@ -78,6 +80,7 @@ impl Shared {
             code_bytes: Default::default(),
             builder,
             activation,
+            patched: Mutex::default(),
             watch,
             tracker: OnceLock::new(),
         }))

@@ -8,18 +8,20 @@
 //! ```
 //!
 //! A fork wakes one thread, and no message is received. The builder has long since exited, so this worker cannot become a child
-//! of any other image.
+//! of any other image. A [patch](crate::image::patch) over the image can precede the latch, for a small branch or a parked machine.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::time::Duration;
 
 use types::{GuestAddress, MachineId};
 use uuid::Uuid;
 
 use super::builder::{Builder, receive_image};
-use super::control::{Activation, Control, ForkTimes};
+use super::control::{Activation, Control, ForkTimes, Patched};
 use super::protocol::Failure;
 use super::{fail_and_exit, failure, monotonic_ns};
+use crate::machine::monitor::Observer;
 use crate::shell::{ForkError, Shell};
 use crate::state::{self, MachineState, RestorePhase};
 use crate::sys::guest_memory::write;
@@ -80,8 +82,18 @@ impl Builder {
             let id = latch.wait();
             let received_ns = monotonic_ns();
             let written = identity_page.map_or(Ok(()), |page| write(&ram, page, id.as_uuid().as_bytes()));
+            let patched = shared.patched.lock().take();
+            let is_continued = patched.as_ref().is_some_and(|patched| patched.parked_ns.is_some());
             let restored = written.map_err(|source| ForkError::Identity { source }).and_then(|()| {
-                state::restore(&core, image.state(), None, RestorePhase::Rest)?;
+                match patched {
+                    None => state::restore(&core, image.state(), None, RestorePhase::Rest)?,
+                    Some(Patched { mut state, parked_ns }) => {
+                        if let Some(parked_ns) = parked_ns {
+                            state.advance(Duration::from_nanos(monotonic_ns().saturating_sub(parked_ns)));
+                        }
+                        state::restore(&core, &state, None, RestorePhase::All)?;
+                    }
+                }
                 Ok(())
             });
             if let Err(error) = restored {
@@ -90,6 +102,11 @@ impl Builder {
             let times = ForkTimes { received_ns, map_ns: 0, restore_ns: monotonic_ns() - received_ns };
             *shared.activation.lock() = Some(Activation { id, times });
             runner.run();
+
+            // An idle guest may have no VM exit for a long time, and the control thread must serve its devices.
+            if is_continued {
+                shared.first_exit();
+            }
         }));
         // This cannot fail: the main thread waits for the machine as long as the worker lives.
         handover.send(control).unwrap_or_default();

@@ -292,6 +292,21 @@ pub enum ToWorker {
     Lazy(Vec<LazyRange>),
     /// Pause the guest, which is about to be killed. There is no response.
     Halt,
+    /// Pause the guest and hand it over, unless a device has been in use lately. Carries a memfd for the written pages of each
+    /// region. The response is [`FromWorker::Parked`].
+    Park {
+        /// The time from which no device may have been in use, on the monotonic clock.
+        quiet_since_ns: u64,
+    },
+    /// After [`ToWorker::Prepare`]: start from a patch over the image when the latch opens. Carries the patch, and then the link of
+    /// a parked machine that has one. The response is [`FromWorker::Done`].
+    Patch {
+        /// The machine state, encoded.
+        #[serde(with = "serde_bytes")]
+        state: Vec<u8>,
+        /// Set if a parked machine continues. Otherwise the machine is a new child.
+        continuation: Option<Box<Continuation>>,
+    },
     /// A test-only request.
     #[cfg(feature = "testing")]
     Test(super::testing::TestCommand),
@@ -368,6 +383,8 @@ pub enum FromWorker {
     CodeBytes(u64),
     /// The worker has tried the forbidden system call with this number, and exits.
     ForbiddenCall(i32),
+    /// The machine is paused for good, unless this has no value.
+    Parked(Result<Option<Box<WireParked>>, Failure>),
     /// The result of an escape attempt: 0 for success, or the errno.
     #[cfg(feature = "testing")]
     Attempted(i32),
@@ -409,6 +426,35 @@ pub struct WireFrozen {
     /// Durations of the freeze in nanoseconds: the guest's whole stall, and then its four parts (pausing the vCPUs, capturing the
     /// state, finding the changes, and forking the copier or remapping memory).
     pub took_ns: [u64; 5],
+}
+
+/// A worker's report of a machine that it has handed over.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct WireParked {
+    /// The encoded list of the pages that the worker has copied.
+    #[serde(with = "serde_bytes")]
+    pub changes: Vec<u8>,
+    /// The machine state, encoded.
+    #[serde(with = "serde_bytes")]
+    pub state: Vec<u8>,
+    /// The rest of the machine.
+    pub continuation: Continuation,
+}
+
+/// Everything besides memory, state, disks and the link that a new worker needs to continue a machine.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Continuation {
+    /// Whether the network card has a link.
+    pub is_plugged: bool,
+    /// The time of the machine's state, on the monotonic clock.
+    pub captured_ns: u64,
+    /// The newest output of the console.
+    #[serde(with = "serde_bytes")]
+    pub console: Vec<u8>,
+    /// Number of older bytes of the console.
+    pub dropped_bytes: u64,
+    /// The guest's outbound traffic since its fork.
+    pub flows: Vec<Flow>,
 }
 
 /// Encodes a message.

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
+use std::time::Instant;
 
 use fastrand::Rng;
 use types::{EXTENT_LEN, ExtentIndex, PageIndex};
@@ -11,7 +12,9 @@ use vm::Pool;
 use vm::harness::{class, count, held, host, seed};
 use vm::image::{Image, Policy};
 use vm::jail::{Jail, Mechanism};
+use vm::machine::Frozen;
 use vm::planted::Bug;
+use vm::pool::PoolError;
 use vm::pool::{Jailed, PageOutCause, Settings};
 use vm::probe::{self, Command};
 use vm::worker::testing::TestCommand;
@@ -50,6 +53,8 @@ struct Tally {
     loose_images: u64,
     early_forks: u64,
     failed_freezes: u64,
+    patches: u64,
+    parks: u64,
 }
 
 struct Run {
@@ -92,9 +97,36 @@ impl Run {
             49..55 => self.page_out(at),
             55..60 => self.release(at),
             60..68 => self.fail_to_freeze(at),
-            _ => return self.freeze(at),
+            _ => return self.freeze(at, Jailed::freeze),
         }
         Ok(())
+    }
+
+    /// Like [`Self::step`], but most machines stay small, and are rarely rebased.
+    fn small_step(&mut self) -> Checked {
+        let at = self.dice.usize(..self.machines.len());
+        match self.dice.u32(..100) {
+            0..20 => self.write_scattered(at),
+            20..23 => self.write_range(at),
+            23..30 => self.read_from_disk(at),
+            30..35 => self.free(at),
+            35..36 => self.page_out(at),
+            36..60 => self.park_and_wake(at),
+            60..68 => return self.freeze(at, Jailed::freeze),
+            _ => return self.freeze(at, |jailed| jailed.freeze_for_few(Vec::new())),
+        }
+        Ok(())
+    }
+
+    fn park_and_wake(&mut self, at: usize) {
+        let jailed = &mut self.machines[at].jailed;
+        jailed.wait_for_rebase();
+        if let Some(parked) = jailed.park(Instant::now()).unwrap() {
+            let id = jailed.id();
+            *jailed = self.pool.wake(&parked).unwrap();
+            assert_eq!(crate::workers::who(jailed), id);
+            self.tally.parks += 1;
+        }
     }
 
     fn some_pages(&mut self, within: Range<u64>, count_max: u64) -> Range<u64> {
@@ -186,7 +218,7 @@ impl Run {
     }
 
     /// Freezes a machine, usually while all its vCPUs write, and sometimes forks the image at once.
-    fn freeze(&mut self, at: usize) -> Checked {
+    fn freeze(&mut self, at: usize, freeze: fn(&Jailed) -> Result<Frozen, PoolError>) -> Checked {
         // A full copy touches all memory. Without it, loose pages stay unplaced across the freeze.
         let full_copy = (self.dice.u8(..4) > 0).then(|| tempfile::tempfile_in("/dev/shm").unwrap());
         let writers = if full_copy.is_some() { 0..VCPUS } else { 0..0 };
@@ -202,7 +234,7 @@ impl Run {
             self.start_fill(at, vcpu, pages);
         }
 
-        let image = self.machines[at].jailed.freeze().unwrap().image;
+        let image = freeze(&self.machines[at].jailed).unwrap().image;
         let model = self.machines[at].model.clone();
         for vcpu in writers.clone() {
             self.machines[at].jailed.answer(vcpu).unwrap();
@@ -229,6 +261,7 @@ impl Run {
         }
 
         self.tally.images += 1;
+        self.tally.patches += u64::from(image.is_patch());
         self.tally.loose_images += u64::from(image.regions()[0].loose_page_count() > 0);
         self.images.truncate(2);
         self.images.insert(0, image);
@@ -315,6 +348,20 @@ fn incremental_images_equal_full_copies_without_userfaultfd() {
         run.step().unwrap();
     }
     assert_eq!((run.tally.loose_images, run.tally.early_forks), (0, 0));
+}
+
+#[test]
+fn patches_and_parked_machines_equal_full_copies() {
+    // With this much slack, an ordinary freeze makes an image that patches can build on.
+    let mut run = Run::new(Policy::default(), None);
+    let has_patches = run.pool.policy().allows_loose_pages;
+
+    let wanted = count(20, 2000);
+    while run.tally.parks < wanted || has_patches && run.tally.patches < wanted {
+        run.small_step().unwrap();
+        assert!(run.tally.images < 100 * wanted, "some paths were never taken: {:?}", run.tally);
+    }
+    held("patches and parked machines", run.tally.patches + run.tally.parks);
 }
 
 #[test]

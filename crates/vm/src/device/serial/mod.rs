@@ -51,6 +51,11 @@ impl Console {
         (ring.bytes.iter().copied().collect(), ring.dropped)
     }
 
+    /// Replaces the output with the [contents](Self::contents) of another console.
+    pub(crate) fn replace(&self, bytes: Vec<u8>, dropped: u64) {
+        *self.0.lock() = Ring { bytes: bytes.into(), dropped };
+    }
+
     fn ends_with(&self, text: &str) -> bool {
         self.0.lock().bytes.iter().rev().take(text.len()).copied().eq(text.bytes().rev())
     }

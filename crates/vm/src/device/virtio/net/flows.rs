@@ -65,6 +65,12 @@ impl Flows {
     }
 }
 
+impl FromIterator<Flow> for Flows {
+    fn from_iter<I: IntoIterator<Item = Flow>>(flows: I) -> Self {
+        Self(flows.into_iter().map(|flow| ((flow.peer, flow.is_tcp), flow)).collect())
+    }
+}
+
 /// Parses a TCP or UDP packet, or the first fragment of one.
 fn parse(frame: &[u8]) -> Option<Packet> {
     let (ethernet, packet) = frame.split_at_checked(ETHERNET_HEADER)?;

@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::event::PollFlags;
 use virtio_queue::{Queue, QueueOwnedT, QueueT};
@@ -63,6 +63,8 @@ pub(crate) struct Net {
     transmit_throttle: Throttle,
     /// Whether frames were left in the transmit queue, because of the rate limit or because too many wait for the link.
     has_deferred: bool,
+    /// When a frame last passed the link.
+    last_frame: Option<Instant>,
     pub(crate) flows: Flows,
 }
 
@@ -81,6 +83,7 @@ impl Net {
             receive_throttle,
             transmit_throttle,
             has_deferred: false,
+            last_frame: None,
             flows: Flows::default(),
         }
     }
@@ -114,6 +117,13 @@ impl Net {
         self.link.is_some()
     }
 
+    /// Whether no frame is queued, and none has passed the link since this time.
+    pub(crate) fn is_quiet(&self, since: Instant) -> bool {
+        let has_unread_frames = self.link.as_ref().is_some_and(Link::has_unread_frames);
+        let has_frames = self.has_frames() || !self.to_host.is_empty() || self.has_deferred || has_unread_frames;
+        !has_frames && self.last_frame.is_none_or(|at| at < since)
+    }
+
     /// Returns the link's descriptor and the events to poll it for, if there are any.
     pub(crate) fn interest(&self, is_receiving: bool) -> Option<(Arc<OwnedFd>, PollFlags)> {
         let link = self.link.as_ref()?;
@@ -140,12 +150,18 @@ impl Net {
             self.flows.count(&frame, true);
         }
 
+        let mut has_received = false;
         while self.has_room() && self.receive_throttle.is_open() {
             match link.receive() {
                 Ok(Some(frame)) => self.enqueue(frame),
                 Ok(None) => break,
                 Err(link::Removed) => return false,
             }
+            has_received = true;
+        }
+
+        if sent > 0 || has_received {
+            self.last_frame = Some(Instant::now());
         }
         self.link = Some(link);
         true

@@ -19,6 +19,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::time::Instant;
 
 use rustix::event::PollFlags;
 use virtio_queue::Queue;
@@ -59,6 +60,8 @@ pub(crate) struct Vsock {
     reset: ResetEvent,
     /// Port of the stream that was served last, for round-robin scheduling.
     last_served: u32,
+    /// When a stream was last opened beside another one.
+    last_overlap: Option<Instant>,
 }
 
 /// Delivery state of a child's transport reset event. While handling it the driver closes all streams, including new ones, so
@@ -73,7 +76,15 @@ enum ResetEvent {
 impl Vsock {
     pub(crate) fn new() -> Self {
         let (streams, ended, refusals) = (BTreeMap::new(), Vec::new(), VecDeque::new());
-        Self { streams, ended, next_port: FIRST_PORT, refusals, reset: ResetEvent::Acknowledged, last_served: 0 }
+        Self {
+            streams,
+            ended,
+            next_port: FIRST_PORT,
+            refusals,
+            reset: ResetEvent::Acknowledged,
+            last_served: 0,
+            last_overlap: None,
+        }
     }
 
     /// Connects a non-blocking socket to a port of the guest. `false` if there are too many streams already.
@@ -81,6 +92,10 @@ impl Vsock {
         if self.streams.len() >= STREAMS_MAX {
             return false;
         }
+        if !self.streams.is_empty() {
+            self.last_overlap = Some(Instant::now());
+        }
+
         while self.streams.contains_key(&self.next_port) {
             self.next_port = self.next_port.wrapping_add(1).max(FIRST_PORT);
         }
@@ -105,6 +120,13 @@ impl Vsock {
     /// Closes the sockets of finished streams, whose peers may be waiting for EOF. Called by the control thread.
     pub(crate) fn close_ended(&mut self) {
         self.ended.clear();
+    }
+
+    /// Whether the guest has no streams, and has been told all that it needs to know. Since this time it must have had only one at
+    /// once, which is the node's question whether it is idle.
+    pub(crate) fn is_quiet(&self, since: Instant) -> bool {
+        let has_overlapped = self.last_overlap.is_some_and(|at| at >= since);
+        !has_overlapped && self.streams.is_empty() && self.refusals.is_empty() && self.reset == ResetEvent::Acknowledged
     }
 
     /// Whether any packet is waiting to be delivered to the guest.
