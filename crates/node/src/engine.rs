@@ -23,7 +23,7 @@ use super::guest::template::{BuildSpec, Stage};
 pub use error::{EngineError, ErrorKind};
 #[cfg(feature = "bench")]
 pub use facts::Probed;
-pub use facts::{ForkOptions, Forked, ImageFacts, PoolFacts, Residency, SpareRequest, Unshared};
+pub use facts::{Expected, ForkOptions, Forked, ImageFacts, PoolFacts, Residency, SpareRequest, Unshared};
 pub(crate) use paging::RESERVE_BYTES;
 pub use paging::pager::{Holders, OpenSpec};
 pub use saved::Store;
@@ -136,19 +136,12 @@ pub trait Machines: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`EngineError`] if the image cannot be created. The machine is unaffected.
-    fn freeze(&self, machine: MachineId, egress: Option<api::wire::Egress>) -> Result<(ImageFacts, Freeze), EngineError>;
-
-    /// Like [`Self::freeze`], for an image that gets a few children on this node, and probably no other use.
-    ///
-    /// # Errors
-    /// As [`Self::freeze`].
-    fn freeze_for_few(
+    fn freeze(
         &self,
         machine: MachineId,
         egress: Option<api::wire::Egress>,
-    ) -> Result<(ImageFacts, Freeze), EngineError> {
-        self.freeze(machine, egress)
-    }
+        expected: Expected,
+    ) -> Result<(ImageFacts, Freeze), EngineError>;
 
     /// Makes the guest check that its memory matches its image and that it has received its own machine ID. Works only for
     /// children of images from [`Images::prepare`], and only before they run any other command. Returns the number of pages compared.

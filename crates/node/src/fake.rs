@@ -247,7 +247,12 @@ impl Machines for FakeEngine {
         ids.iter().map(|id| self.fork_one(image, *id)).collect()
     }
 
-    fn freeze(&self, machine: MachineId, egress: Option<api::wire::Egress>) -> Result<(ImageFacts, Freeze), EngineError> {
+    fn freeze(
+        &self,
+        machine: MachineId,
+        egress: Option<api::wire::Egress>,
+        _: crate::engine::Expected,
+    ) -> Result<(ImageFacts, Freeze), EngineError> {
         let mut state = self.lock();
         let (image, ended) = state.machines.get(&machine).ok_or_else(|| unknown_machine(&machine))?;
         if let Some(ended) = ended {

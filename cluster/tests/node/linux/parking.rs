@@ -92,6 +92,8 @@ fn real_timers_and_packets_wake_parked_machines() {
                  threading.Thread(target=serve).start()";
     eval(node, &server, serve);
 
+    node.json(&["checkpoint", &server]);
+
     // The first packet opens a connection, which then outlasts both processes.
     wait_until_parked(node, &server);
     eval(node, &client, "connection = socket.create_connection(('server', 80))");
@@ -124,4 +126,22 @@ fn real_children_start_at_their_first_use_only_if_their_template_has_nothing_to_
     provide_with(&node, "waiting", &["--rootfs", "base", "--ram", "64MiB", "--warm", "(sleep 3000 >/dev/null 2>&1 &)"]);
     let children = ids(&node.json(&["fork", "waiting", "-n", "9"])["children"]);
     assert!(!children.iter().any(|child| is_parked(&node, child)));
+}
+
+#[test]
+fn real_machines_that_all_wake_take_turns_in_memory_that_holds_only_some() {
+    let node = node(&["--park-after=1h", "--machine-memory=96MiB"]);
+    provide(&node, BASE);
+    let children = fork(&node, BASE, 40);
+
+    std::thread::scope(|scope| {
+        for some in children.chunks(10) {
+            scope.spawn(|| {
+                some.iter().for_each(|child| assert_eq!(sh(&node, child, "head -c 1500000 /dev/urandom >/tmp/own"), ""))
+            });
+        }
+    });
+    assert!(children.iter().any(|child| is_parked(&node, child)));
+    assert_eq!(node.machines().len(), 40, "{}", node.log());
+    assert_eq!(sh(&node, &children[0], "wc -c </tmp/own"), "1500000");
 }

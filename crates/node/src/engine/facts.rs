@@ -23,6 +23,15 @@ pub struct ForkOptions<'a> {
     pub waited: Duration,
 }
 
+/// The expected use of an image, which decides the form that a freeze gives it. Every form serves every use.
+#[derive(Clone, Copy, Debug)]
+pub enum Expected {
+    /// At most a few children on this node.
+    FewChildren,
+    /// Many children, or children on other nodes.
+    AnyUse,
+}
+
 /// A request for spare children, which were forked and given their identity in advance.
 #[derive(Clone, Copy, Debug)]
 pub struct SpareRequest {

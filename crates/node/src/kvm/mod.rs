@@ -39,8 +39,8 @@ use vm::{Class, Pool};
 use super::cpu::CpuChoice;
 use super::data::DataDirectory;
 use super::engine::{
-    Ended, Engine, EngineError, ErrorKind, ForkOptions, ForkTimes, Forked, Freeze, Identify, ImageFacts, Machines, PoolFacts,
-    SpareRequest, Usage,
+    Ended, Engine, EngineError, ErrorKind, Expected, ForkOptions, ForkTimes, Forked, Freeze, Identify, ImageFacts, Machines,
+    PoolFacts, SpareRequest, Usage,
 };
 use super::guest::identity::Identified;
 use super::guest::quiet::has_nothing_to_do;
@@ -230,26 +230,6 @@ impl KvmEngine {
         change(&jailed).map_err(pool_error)
     }
 
-    fn freeze_by(
-        &self,
-        machine: MachineId,
-        freeze: impl FnOnce(&Jailed) -> Result<vm::machine::Frozen, PoolError>,
-    ) -> Result<(ImageFacts, Freeze), EngineError> {
-        let Running { tenant, pattern_pages, .. } = self.running(machine)?;
-        let frozen = freeze(&*self.awake(machine)?).map_err(pool_error)?;
-        let mut known = KnownImage::new(frozen.image, tenant, pattern_pages);
-        known.machine = Some(machine);
-        let facts = self.keep(known)?;
-        let report = frozen.report;
-        let freeze = Freeze {
-            stall_us: microseconds(report.stall),
-            copy_us: microseconds(report.copy),
-            dirty_pages: report.dirty_pages,
-            copied_extents: report.copied_extents,
-        };
-        Ok((facts, freeze))
-    }
-
     /// Frees spare children and unused images if the host has less than `needed_bytes` available, unless even all of its memory
     /// would be too little. Returns the available bytes.
     fn make_room(&self, needed_bytes: u64) -> u64 {
@@ -411,16 +391,32 @@ impl Machines for KvmEngine {
         }
     }
 
-    fn freeze(&self, machine: MachineId, egress: Option<api::wire::Egress>) -> Result<(ImageFacts, Freeze), EngineError> {
-        self.freeze_by(machine, |jailed| jailed.freeze_with(crate::egress::encode(egress.as_ref())))
-    }
-
-    fn freeze_for_few(
+    fn freeze(
         &self,
         machine: MachineId,
         egress: Option<api::wire::Egress>,
+        expected: Expected,
     ) -> Result<(ImageFacts, Freeze), EngineError> {
-        self.freeze_by(machine, |jailed| jailed.freeze_for_few(crate::egress::encode(egress.as_ref())))
+        let Running { tenant, pattern_pages, .. } = self.running(machine)?;
+        let jailed = self.awake(machine)?;
+        let restrictions = crate::egress::encode(egress.as_ref());
+        let frozen = match expected {
+            Expected::FewChildren => jailed.freeze_for_few(restrictions),
+            Expected::AnyUse => jailed.freeze_with(restrictions),
+        };
+
+        let frozen = frozen.map_err(pool_error)?;
+        let mut known = KnownImage::new(frozen.image, tenant, pattern_pages);
+        known.machine = Some(machine);
+        let facts = self.keep(known)?;
+        let report = frozen.report;
+        let freeze = Freeze {
+            stall_us: microseconds(report.stall),
+            copy_us: microseconds(report.copy),
+            dirty_pages: report.dirty_pages,
+            copied_extents: report.copied_extents,
+        };
+        Ok((facts, freeze))
     }
 
     fn verify(&self, machine: MachineId) -> Result<u64, EngineError> {

@@ -73,6 +73,8 @@ struct Sleeper {
     doublings: u32,
     since: Instant,
     timer: Instant,
+    /// Whether an attempt to wake it has failed.
+    has_failed: bool,
 }
 
 /// The memory that is left for machines to wake in.
@@ -125,6 +127,7 @@ impl Parking {
 
         let mut table = self.table.lock();
         let sleeper = table.remove_sleeper(machine.number);
+
         // A machine that has woken for its timer stays until then. Otherwise it would take the turn of those after it again.
         let now = Instant::now();
         let timer = sleeper.as_ref().map(|sleeper| sleeper.timer);
@@ -269,7 +272,10 @@ impl Parking {
         }
 
         table.timers.insert((timer, number));
-        table.parked.insert(number, Sleeper { machine: Arc::downgrade(machine), doublings, since: Instant::now(), timer });
+        table.parked.insert(
+            number,
+            Sleeper { machine: Arc::downgrade(machine), doublings, since: Instant::now(), timer, has_failed: false },
+        );
         crate::metrics::parked();
     }
 
@@ -300,9 +306,10 @@ impl Parking {
             };
 
             // Waiting for memory here would hold up all other machines.
-            if let Err(error) = self.wake_within(&machine, Duration::ZERO) {
-                tracing::debug!(machine = %machine.forked_as, %error, "cannot wake a machine for a packet or a timer; retrying");
-                self.table.lock().make_due(number);
+            if let Err(error) = self.wake_within(&machine, Duration::ZERO)
+                && self.table.lock().record_failure(number)
+            {
+                tracing::warn!(machine = %machine.forked_as, %error, "cannot wake a machine for a packet or a timer; retrying");
             }
         }
     }
@@ -321,12 +328,14 @@ impl Table {
         Some(sleeper)
     }
 
-    /// Makes a machine due at once. A packet is reported only once.
-    fn make_due(&mut self, number: u64) {
-        let Some(sleeper) = self.parked.get_mut(&number) else { return };
+    /// Makes a machine that has failed to wake due at once, since a packet is reported only once. Returns whether this is its first
+    /// failure.
+    fn record_failure(&mut self, number: u64) -> bool {
+        let Some(sleeper) = self.parked.get_mut(&number) else { return false };
         self.timers.remove(&(sleeper.timer, number));
         sleeper.timer = Instant::now();
         self.timers.insert((sleeper.timer, number));
+        !std::mem::replace(&mut sleeper.has_failed, true)
     }
 }
 

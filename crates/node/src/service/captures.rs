@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use types::{FullName, ImageId};
 
-use super::machines::Expected;
 use super::machines::Machines;
 use super::{Offer, Service};
+use crate::engine::Expected;
 use crate::error::NodeError;
 use crate::lifecycle::{Step, transition};
 use crate::registry::{Image, MachineGuard};

@@ -10,9 +10,8 @@ use types::{Digest, FullName, MachineId, Tenant};
 use vm::Class;
 use vm::class::Devices;
 
-use super::machines::Expected;
 use super::{Service, check_count};
-use crate::engine::{Freeze, Guest, ImageFacts, OpenSpec, no_guest_network};
+use crate::engine::{Expected, Freeze, Guest, ImageFacts, OpenSpec, no_guest_network};
 use crate::error::NodeError;
 use crate::peers::HOLDERS_MAX;
 use crate::registry::{Image, Origin};

@@ -20,7 +20,7 @@ use super::idle::Activity;
 use super::images::residency_of;
 use super::memory::Accounts;
 use super::{Outcome, batch_outcome, in_parallel};
-use crate::engine::{Ended, Engine, EngineError, ErrorKind, Freeze, ImageFacts, Residency, Usage};
+use crate::engine::{Ended, Engine, EngineError, ErrorKind, Expected, Freeze, ImageFacts, Residency, Usage};
 use crate::error::NodeError;
 use crate::metrics;
 use crate::registry::{Machine, MachineGuard, Registry};
@@ -55,14 +55,6 @@ pub struct MachineView {
     pub console_dropped_bytes: u64,
     /// How much of the machine's image is in this node's memory. Set only while the machine is running.
     pub residency: Option<Residency>,
-}
-
-/// The expected use of an image.
-#[derive(Clone, Copy)]
-pub(super) enum Expected {
-    /// A few children on this node.
-    FewChildren,
-    AnyUse,
 }
 
 /// The killed machines, and those that could not be killed.
@@ -371,10 +363,7 @@ impl Machines {
         let _no_mounts = mounting.read();
 
         let egress = self.registry.running_machine(id)?.egress_lists();
-        let (facts, freeze) = match expected {
-            Expected::FewChildren => self.engine.freeze_for_few(id, egress)?,
-            Expected::AnyUse => self.engine.freeze(id, egress)?,
-        };
+        let (facts, freeze) = self.engine.freeze(id, egress, expected)?;
         metrics::frozen(&freeze);
         Ok((facts, freeze))
     }

@@ -353,7 +353,11 @@ impl Machines {
 
         let limit_bytes = accounts.limit_bytes.unwrap_or(u64::MAX);
         let used_bytes = accounts.machine_bytes + accounts.image_bytes;
-        self.engine.set_room((limit_bytes - limit_bytes / WAKE_HEADROOM_SHARE).saturating_sub(used_bytes));
+        drop(accounts);
+
+        let room_bytes = (limit_bytes - limit_bytes / WAKE_HEADROOM_SHARE).saturating_sub(used_bytes);
+        let host_bytes = vm::host::available_memory().map_or(u64::MAX, |bytes| bytes.saturating_sub(RESERVE_BYTES));
+        self.engine.set_room(room_bytes.min(host_bytes));
     }
 
     /// Measures the memory of all images, including retained ones.

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use control::catalog::names;
+use control::catalog::{Kind, names};
 use control::state::ImageKey;
 use types::{FullName, MachineId, Reason};
 
-use super::machines::Expected;
 use super::{ImageView, Service};
+use crate::engine::Expected;
 use crate::error::NodeError;
 use crate::registry::{Image, Machine, MachineGuard, Origin};
 
@@ -17,7 +17,9 @@ impl Service {
     /// # Errors
     /// [`NodeError`] if the machine cannot be frozen or saved. Nothing is left behind.
     pub fn snapshot(&self, id: MachineId, name: &FullName) -> Result<ImageView, NodeError> {
-        let (image, _) = self.freeze_and_save(id, |_| name.clone())?;
+        // A machine whose checkpoint is a patch can still be parked.
+        let expected = if Kind::of(&name.name) == Kind::Checkpoint { Expected::FewChildren } else { Expected::AnyUse };
+        let (image, _) = self.freeze_and_save(id, expected, |_| name.clone())?;
         self.images.image(&image.facts.id.to_string())
     }
 
@@ -29,11 +31,16 @@ impl Service {
     pub fn stop_and_save(&self, guard: &MachineGuard) -> Result<ImageKey, NodeError> {
         let id = guard.id();
         self.stop_vcpus(guard)?;
-        self.freeze_and_save(id, |key| names::paused(id, key)).map(|(_, key)| key)
+        self.freeze_and_save(id, Expected::AnyUse, |key| names::paused(id, key)).map(|(_, key)| key)
     }
 
-    fn freeze_and_save(&self, id: MachineId, name: impl Fn(&ImageKey) -> FullName) -> Result<(Image, ImageKey), NodeError> {
-        let (facts, _) = self.machines.freeze(id, Expected::AnyUse)?;
+    fn freeze_and_save(
+        &self,
+        id: MachineId,
+        expected: Expected,
+        name: impl Fn(&ImageKey) -> FullName,
+    ) -> Result<(Image, ImageKey), NodeError> {
+        let (facts, _) = self.machines.freeze(id, expected)?;
         let image = self.images.register_image(facts, Origin::Machine(id), None);
         let save = || {
             let key = ImageKey { tenant: image.facts.tenant.clone(), digest: self.images.digest_of(image.facts.id)? };

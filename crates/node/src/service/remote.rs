@@ -7,8 +7,8 @@ use types::{Digest, NodeId};
 
 use super::fork::{check_image, check_numbers};
 use super::images::ImageView;
-use super::machines::Expected;
 use super::{ForkFrom, ForkSpec, Service};
+use crate::engine::Expected;
 use crate::engine::Freeze;
 use crate::error::NodeError;
 use crate::network::Network;

@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 use control::quota::{Amounts, Holdings};
 use types::Tenant;
 
-use super::machines::Expected;
 use super::{ForkFrom, ForkSpec, Machines, Service};
+use crate::engine::Expected;
 use crate::error::NodeError;
 use crate::events::EventLog;
 use crate::registry::Metered;

@@ -250,7 +250,12 @@ impl Machines for SimulatedEngine {
         ids.iter().map(start).collect()
     }
 
-    fn freeze(&self, machine: MachineId, _: Option<api::wire::Egress>) -> Result<(ImageFacts, Freeze), EngineError> {
+    fn freeze(
+        &self,
+        machine: MachineId,
+        _: Option<api::wire::Egress>,
+        _: node::engine::Expected,
+    ) -> Result<(ImageFacts, Freeze), EngineError> {
         let image = new_image(&self.store, self.with_guest(machine, |guest| guest.memory)?, self.world.uuid())?;
         if let Some(Volume { mount, store: Some(store), .. }) = self.with_guest(machine, |guest| guest.volume.clone())? {
             let digest = store.keep().ok_or_else(|| error(ErrorKind::Store, machine))?;
