@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use serde_json::Value;
 
 use super::disks::only_child;
-use super::{BASE, PYTHON, eval, fork, in_time, node, provide, provide_with, sh};
+use super::{BASE, PYTHON, Shared, eval, fork, in_time, node, provide, provide_with, sh};
 use crate::cluster::stage::Cluster;
 use crate::support::{Node, ids};
 
@@ -24,6 +24,13 @@ fn wait_until_parked(node: &Node, machine: &str) {
     in_time("the machine is parked", || is_parked(node, machine));
 }
 
+/// Provides a template, and makes the node read all of it. Machines whose memory is still in the store are not parked.
+fn provide_resident(node: &Node, template: Shared) {
+    provide(node, template);
+    fork(node, template, 2);
+    node.json(&["kill", "--all"]);
+}
+
 fn unix_time() -> f64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs_f64()
 }
@@ -31,7 +38,7 @@ fn unix_time() -> f64 {
 #[test]
 fn real_parked_machine_keeps_its_state_through_every_operation() {
     let node = node(&[EAGER]);
-    provide(&node, PYTHON);
+    provide_resident(&node, PYTHON);
     let machine = fork(&node, PYTHON, 1).remove(0);
     eval(&node, &machine, "import time; kept = random.getrandbits(64); skew = time.time() - time.monotonic()");
     sh(&node, &machine, "mount -o remount,rw / && echo written >/file && sync && echo printed >/dev/console");
@@ -74,7 +81,7 @@ fn real_timers_and_packets_wake_parked_machines() {
     cluster.node_args = [super::cpu().as_str(), EAGER, "--guest-router"].map(str::to_owned).to_vec();
     let cluster = cluster.joined(1);
     let node = cluster.node(0);
-    provide(node, PYTHON);
+    provide_resident(node, PYTHON);
 
     let sleeper = fork(node, PYTHON, 1).remove(0);
     let timer = "import threading, time\nbegan = time.monotonic()\n\

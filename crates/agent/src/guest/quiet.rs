@@ -25,6 +25,9 @@ const SKIP_MAX: Duration = Duration::from_hours(24);
 const OLD_KERNEL_SKIP_MAX: Duration = Duration::from_secs(400);
 /// A timer that is closer than this may fire while the threads are examined.
 const TIMER_MIN: Duration = Duration::from_secs(1);
+/// Number of times that the guest is examined before it counts as busy, and the sleep before each.
+const ATTEMPTS: u32 = 4;
+const SETTLING_TIME: Duration = Duration::from_millis(1);
 /// The unit of the timers in /proc/net/tcp.
 const TCP_TICK: Duration = Duration::from_millis(10);
 
@@ -85,7 +88,14 @@ impl Housekeeping {
 
 /// Returns the response to [`QuietTime`](crate::protocol::ToAgent::QuietTime).
 pub(super) fn report(guest: &Guest) -> FromAgent {
-    let next_timer = next_timer(guest).unwrap_or_default();
+    // The kernel's threads that have delivered the request count as running until the scheduler has been idle, and so do the
+    // programs of a new child.
+    let examine = |_| {
+        std::thread::sleep(SETTLING_TIME);
+        next_timer(guest)
+    };
+    let next_timer = (0..ATTEMPTS).find_map(examine).unwrap_or_default();
+
     let time = next_timer.min(skip_max(&rustix::system::uname().release().to_string_lossy()));
     FromAgent::QuietFor { milliseconds: types::time::milliseconds(time), has_timer: next_timer != Duration::MAX }
 }

@@ -11,15 +11,13 @@ use super::identity::Reconnect;
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest time that is believed, so that it can be added to an `Instant`.
 const QUIET_MAX: Duration = Duration::from_hours(24);
-/// Number of times that a new child is asked. Its programs have just been resumed, and need a moment to wait again.
-const NEW_CHILD_ATTEMPTS: u32 = 3;
 
 /// The time in which nothing happens in a guest, unless it gets input.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Quiet {
     pub(crate) time: Duration,
     /// Whether something happens then. Otherwise the time is only the longest that the guest's clocks can skip.
-    has_timer: bool,
+    pub(crate) has_timer: bool,
 }
 
 impl Quiet {
@@ -32,12 +30,6 @@ pub(crate) fn quiet_time(connect: Reconnect<'_>) -> Quiet {
         tracing::debug!(%error, "cannot ask a guest whether it is idle");
         Quiet::BUSY
     })
-}
-
-/// Whether the programs of a new child all wait for input, and none for a timer.
-pub(crate) fn has_nothing_to_do(connect: Reconnect<'_>) -> bool {
-    let mut answers = (0..NEW_CHILD_ATTEMPTS).map(|_| quiet_time(connect));
-    answers.find(|quiet| !quiet.time.is_zero()).is_some_and(|quiet| !quiet.has_timer)
 }
 
 fn ask(connect: Reconnect<'_>) -> Result<Quiet, AgentError> {

@@ -43,7 +43,7 @@ use super::engine::{
     PoolFacts, SpareRequest, Usage,
 };
 use super::guest::identity::Identified;
-use super::guest::quiet::has_nothing_to_do;
+use super::guest::quiet::quiet_time;
 use super::network::NetworkSettings;
 use super::offer::ImageServer;
 use super::pager::{Pager, PeerOrigin};
@@ -335,7 +335,7 @@ impl Machines for KvmEngine {
         let Ok(running) = self.running(sibling) else { return false };
         // Another node may no longer have the image when a child is used.
         let is_local = running.base.unsettled().is_none_or(|host_image| host_image.stored().is_some());
-        if !is_local || !has_nothing_to_do(&|| self.connect(sibling).ok()) {
+        if !is_local || quiet_time(&|| self.connect(sibling).ok()).has_timer {
             return false;
         }
 

@@ -34,8 +34,10 @@ const WAKE_TIME: Duration = Duration::from_millis(30);
 const WAKES_PER_ROUND: usize = 64;
 /// Frames that arrive this long before the agent is asked have had their effect by then, including a delayed ACK.
 const SETTLING_TIME: Duration = Duration::from_millis(250);
-/// Memory that a woken machine needs besides its patch: its worker, and room for the request.
-const WAKE_BYTES: u64 = 3 << 20;
+/// Memory that is reserved for a machine that wakes: the most that it takes while it can be parked again.
+const WAKE_BYTES: u64 = 12 << 20;
+/// Time after which that reservation ends, because the measurements show what the machine needs.
+const RESERVATION_TIME: Duration = Duration::from_secs(5);
 /// Maximum time for which a wake waits for memory.
 const ROOM_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -78,8 +80,12 @@ struct Sleeper {
 }
 
 /// The memory that is left for machines to wake in.
+#[derive(Default)]
 struct Room {
-    bytes: u64,
+    /// The free memory at the last measurement.
+    free_bytes: u64,
+    /// The time at which each reservation was made, by the number of its machine.
+    reservations: HashMap<u64, Instant>,
     waiting: usize,
     /// Whether a wake has given up since machines were last parked.
     was_missed: bool,
@@ -93,7 +99,7 @@ impl Parking {
             delay,
             links: epoll::create(epoll::CreateFlags::CLOEXEC)?,
             table: Mutex::default(),
-            room: Mutex::new(Room { bytes: u64::MAX, waiting: 0, was_missed: false }),
+            room: Mutex::new(Room { free_bytes: u64::MAX, ..Room::default() }),
             room_changed: Condvar::new(),
         });
 
@@ -145,11 +151,16 @@ impl Parking {
         let mut table = self.table.lock();
         table.awake.remove(&machine.number);
         table.remove_sleeper(machine.number);
+        drop(table);
+
+        self.release_room(machine);
     }
 
     /// Sets the memory that the node's limit leaves.
     pub(super) fn set_room(&self, bytes: u64) {
-        self.room.lock().bytes = bytes;
+        let mut room = self.room.lock();
+        room.free_bytes = bytes;
+        room.reservations.retain(|_, since| since.elapsed() < RESERVATION_TIME);
         self.room_changed.notify_all();
     }
 
@@ -159,10 +170,8 @@ impl Parking {
     }
 
     fn wake_within(&self, machine: &Arc<Parkable>, timeout: Duration) -> Result<Arc<Jailed>, EngineError> {
-        match machine.peek() {
-            Form::Unstarted(_) => self.take_room(WAKE_BYTES, timeout)?,
-            Form::Parked(parked) => self.take_room(WAKE_BYTES + parked.written_bytes(), timeout)?,
-            Form::Awake(_) | Form::Killed => {}
+        if matches!(machine.peek(), Form::Unstarted(_) | Form::Parked(_)) {
+            self.reserve_room(machine, timeout)?;
         }
 
         machine.wake(&self.pool, |earlier| {
@@ -173,23 +182,32 @@ impl Parking {
         })
     }
 
-    fn take_room(&self, bytes: u64, timeout: Duration) -> Result<(), EngineError> {
+    fn reserve_room(&self, machine: &Parkable, timeout: Duration) -> Result<(), EngineError> {
         let mut room = self.room.lock();
         room.waiting += 1;
-        self.room_changed.wait_while_for(&mut room, |room| room.bytes < bytes, timeout);
+        self.room_changed.wait_while_for(&mut room, |room| !room.admits(machine.number), timeout);
         room.waiting -= 1;
-        room.was_missed |= room.bytes < bytes;
 
-        room.bytes = room.bytes.checked_sub(bytes).ok_or_else(|| EngineError {
+        if room.admits(machine.number) {
+            room.reservations.insert(machine.number, Instant::now());
+            return Ok(());
+        }
+
+        room.was_missed = true;
+        Err(EngineError {
             kind: ErrorKind::Exhausted,
             message: format!(
                 "the idle machine needs {} MiB of memory to wake, and the node has had no room for {} s (--machine-memory)",
-                bytes.div_ceil(1 << 20),
+                WAKE_BYTES >> 20,
                 timeout.as_secs()
             ),
             remedy: "the machine is unharmed; retry when other machines are idle, or kill some".to_owned(),
-        })?;
-        Ok(())
+        })
+    }
+
+    fn release_room(&self, machine: &Parkable) {
+        self.room.lock().reservations.remove(&machine.number);
+        self.room_changed.notify_all();
     }
 
     /// Parks the machines that have been unused for long enough.
@@ -250,8 +268,11 @@ impl Parking {
 
         let timer = asked + quiet.time;
         let is_worthwhile = self.table.lock().is_worthwhile(quiet.time, timer);
-        let is_parked =
-            is_worthwhile && machine.park(asked - SETTLING_TIME, |parked| self.add_sleeper(machine, parked, timer))?;
+        let on_parked = |parked: &Parked| {
+            self.add_sleeper(machine, parked, timer);
+            self.release_room(machine);
+        };
+        let is_parked = is_worthwhile && machine.park(asked - SETTLING_TIME, on_parked)?;
 
         if !is_parked && let Some(awake) = self.table.lock().awake.get_mut(&machine.number) {
             awake.doublings = (awake.doublings + 1).min(DOUBLINGS_MAX);
@@ -312,6 +333,13 @@ impl Parking {
                 tracing::warn!(machine = %machine.forked_as, %error, "cannot wake a machine for a packet or a timer; retrying");
             }
         }
+    }
+}
+
+impl Room {
+    /// Whether a machine has a reservation, or there is memory for one more.
+    fn admits(&self, number: u64) -> bool {
+        self.reservations.contains_key(&number) || WAKE_BYTES * (self.reservations.len() as u64 + 1) <= self.free_bytes
     }
 }
 

@@ -36,8 +36,6 @@ const PAGE_OUT_ROUND: Duration = Duration::from_millis(250);
 const PAGE_OUT_PART_MIN: u64 = 1 << 20;
 /// Idle time after which placement no longer counts the memory that a machine uses beyond its claim.
 const UNCOUNTED_AFTER: Duration = Duration::from_secs(5);
-/// Wakes leave this fraction of the limit free, for the work that the woken machines then do.
-const WAKE_HEADROOM_SHARE: u64 = 16;
 
 /// The node's memory limit, and the most recent measurement of its memory use.
 #[derive(Default)]
@@ -355,7 +353,7 @@ impl Machines {
         let used_bytes = accounts.machine_bytes + accounts.image_bytes;
         drop(accounts);
 
-        let room_bytes = (limit_bytes - limit_bytes / WAKE_HEADROOM_SHARE).saturating_sub(used_bytes);
+        let room_bytes = limit_bytes.saturating_sub(used_bytes);
         let host_bytes = vm::host::available_memory().map_or(u64::MAX, |bytes| bytes.saturating_sub(RESERVE_BYTES));
         self.engine.set_room(room_bytes.min(host_bytes));
     }

@@ -26,7 +26,7 @@ use crate::disk::Disk;
 use crate::image::assembly::{Assembly, AssemblyError, Incomplete, Inputs};
 use crate::image::changes::Changes;
 use crate::image::copier_link::CopierLink;
-use crate::image::patch::Patch;
+use crate::image::patch::{PAGES_MAX, Patch};
 use crate::image::unchanged::{Copying, drop_unchanged};
 use crate::image::{Image, ImageRegion, check_map};
 use crate::machine::{FreezeReport, Frozen};
@@ -44,9 +44,6 @@ const OTHER_SIZE_MAX: usize = 1024 + MOUNTS_MAX * 512 + RESTRICTIONS_SIZE_MAX;
 const LARGE_REBASE_DELAY: Duration = Duration::from_secs(1);
 /// Time to wait for the exit of a worker whose copier has died, since its reason explains the failure.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Maximum number of written pages of a branch that becomes a patch: 4 MiB. Each child gets its own copy of those that have changed.
-const PATCH_PAGES_MAX: u64 = 1024;
 
 /// A worker's report of a freeze, after validation.
 struct Checked {
@@ -105,7 +102,7 @@ impl Jailed {
         let cpu = cpu.map_err(|error| PoolError::Failed(Failure::of(&error, error.remedy())))?.of_images();
 
         let turn = self.last.take_turn();
-        let wants_patch = prefers_patch && self.inner.policy.allows_loose_pages && self.may_be_a_patch(&turn, PATCH_PAGES_MAX);
+        let wants_patch = prefers_patch && self.inner.policy.allows_loose_pages && self.may_be_a_patch(&turn);
         match self.image() {
             None => self.freeze_first_parent(&turn, cpu, restrictions),
             Some(base) => self.freeze_changes(turn, cpu, &base, restrictions, wants_patch),
@@ -228,7 +225,7 @@ impl Jailed {
         checked.report.dirty_pages = Changes::written_count(&changes);
 
         // The worker has copied the pages before its response.
-        let is_small = rest.wants_patch && checked.report.dirty_pages <= PATCH_PAGES_MAX;
+        let is_small = rest.wants_patch && checked.report.dirty_pages <= PAGES_MAX;
         let patch = is_small.then(|| Patch::between(&rest.previous, &mut changes, &layers)).transpose();
         let patch = patch.map_err(|source| PoolError::Step { step: "comparing memory with the image", source })?;
 

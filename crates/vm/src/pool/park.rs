@@ -88,18 +88,18 @@ impl Jailed {
     #[must_use]
     pub fn may_be_parked(&self) -> bool {
         // This waits for no freeze.
-        self.last.try_turn().is_some_and(|turn| self.may_be_a_patch(&turn, PAGES_MAX))
+        self.last.try_turn().is_some_and(|turn| self.may_be_a_patch(&turn))
     }
 
     /// Whether the machine differs only by private pages from an image that workers can be prepared for, and may have few of them.
-    pub(super) fn may_be_a_patch(&self, turn: &Turn, pages_max: u64) -> bool {
+    pub(super) fn may_be_a_patch(&self, turn: &Turn) -> bool {
         let state = turn.lock();
         let has_only_private_pages = state.regions.is_none() && state.page_file.is_none();
         drop(state);
 
         has_only_private_pages
             && self.image().is_some_and(|image| seats::can_be_prepared(image.patch_base()))
-            && self.private_bytes().is_ok_and(|bytes| bytes + self.mapped_bytes() <= pages_max * PAGE_SIZE + WORKER_BYTES_MAX)
+            && self.private_bytes().is_ok_and(|bytes| bytes + self.mapped_bytes() <= PAGES_MAX * PAGE_SIZE + WORKER_BYTES_MAX)
     }
 
     /// Turns the machine into a patch, and kills its worker. Returns `None`, and lets it run on, if it has written too much, is
@@ -111,7 +111,7 @@ impl Jailed {
         // A program that has waited for the disk may have set a timer since.
         let has_used_disk = self.worker.disk.get().is_some_and(|disk| disk.has_been_busy());
         let Some(turn) = self.last.try_turn().filter(|_| !has_used_disk) else { return Ok(None) };
-        let Some(image) = self.image().filter(|_| self.may_be_a_patch(&turn, PAGES_MAX)) else { return Ok(None) };
+        let Some(image) = self.image().filter(|_| self.may_be_a_patch(&turn)) else { return Ok(None) };
         let pages = memfd::new_layers(self.class()).map_err(|source| PoolError::Step { step: "memfd_create", source })?;
         let descriptors: Vec<BorrowedFd<'_>> = pages.iter().map(AsFd::as_fd).collect();
 
