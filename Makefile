@@ -14,7 +14,8 @@ HELM_VERSION := 4.2.0
 # The Kubernetes that the chart is tested on, from conda-forge.
 KUBERNETES := kubernetes-server=1.34.3 kubernetes-node=1.34.3 kubernetes-client=1.34.3 etcd coredns
 # Harbor 0.28 to 0.32 need harbor-framework-client 0.3 or 0.11, and CI's package index has only 0.15.
-HARBOR_VERSION := 0.26.0
+# Harbor imports a module that e2b 2.69 has removed.
+HARBOR := harbor[e2b]==0.26.0 e2b==2.68.1
 # inspect-sandboxes 0.6.1 imports all its providers, and fails with daytona 2 and with modal 1.6.
 INSPECT := inspect-ai==0.3.299 inspect-sandboxes==0.6.1 daytona==0.245.0 modal==1.5.5
 # The pinned SDKs that the gateway is tested with; `make soak` also runs the newest.
@@ -142,7 +143,7 @@ setup-web: ## install Node.js, and into the cache TypeScript, ESLint, Playwright
 	@NODE_TOOLS="$(SDKS_NODE) $(WEB_TOOLS) $(XTERM)" ./deploy/setup.sh web
 
 setup-sdks: setup-python setup-web ## install what the tests of clients and the dashboard need: SDKs, Chromium, Harbor and Docker's clients
-	@HARBOR_VERSION=$(HARBOR_VERSION) DOCKER_PROGRAMS='$(DOCKER_PROGRAMS)' DOCKER_PYTHON='$(DOCKER_PYTHON)' ./deploy/setup.sh sdks
+	@HARBOR='$(HARBOR)' DOCKER_PROGRAMS='$(DOCKER_PROGRAMS)' DOCKER_PYTHON='$(DOCKER_PYTHON)' ./deploy/setup.sh sdks
 
 check-python: setup-python ## check format, lints and types of the Python code
 	"$(PYTHON_TOOLS)/ruff" format --check --quiet

@@ -290,7 +290,8 @@ for what in "$@"; do
         ;;
     sdks)
         need_package chromium-headless-shell chromium-headless-shell
-        need_new_python harbor "the tests with Harbor" --no-compile "harbor[e2b]==$HARBOR_VERSION"
+        # shellcheck disable=SC2086
+        need_new_python harbor "the tests with Harbor" --no-compile $HARBOR
         need_docker_clients
         ;;
     inspect)
