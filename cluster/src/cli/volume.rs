@@ -124,8 +124,15 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     match arguments.command {
         Command::Create { name, from, size } => {
             let size_bytes = size.map(|bytes| bytes.checked_next_multiple_of(types::DiskSize::STEP).unwrap_or(bytes));
-            let answer = create(&name, from, CreateVolumeQuery { size_bytes }, context).await?;
+            let (answer, skipped) = create(&name, from, CreateVolumeQuery { size_bytes }, context).await?;
             context.output.answer(&answer.raw, || list(std::slice::from_ref(&answer.value)))?;
+
+            for Omission { path, .. } in &skipped {
+                stderr_line!("skipped {}: it is a socket", one_line(&path.to_string_lossy()));
+            }
+            if !skipped.is_empty() {
+                return Ok(types::ExitCode::Partial.into());
+            }
         }
         Command::Attach { id, volumes, fill } => {
             let answer = context.client.attach_volumes(&id, &AttachVolumesRequest { volumes, fill }).await?;
@@ -154,46 +161,49 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     Ok(types::ExitCode::Ok.into())
 }
 
+/// Returns the new volume, and the files that it lacks.
 async fn create(
     name: &str,
     from: Option<PathBuf>,
     query: CreateVolumeQuery,
     context: &Context,
-) -> Result<Parsed<Volume>, CliError> {
+) -> Result<(Parsed<Volume>, Vec<Omission>), CliError> {
     let _progress = Progress::start(format!("creating {name}"));
     let file = from.clone().unwrap_or_default();
-    let (failure, mut failed) = tokio::sync::oneshot::channel();
+    let (report, mut reported) = tokio::sync::oneshot::channel();
     let archive = upload::stream(move |body| {
+        let written = from.map_or(Ok(Vec::new()), |from| write_archive(&from, body));
+
         // The client would report a failed read as a lost connection.
-        from.map_or(Ok(()), |from| write_archive(&from, body)).map_err(|error| {
-            let kind = error.kind();
-            failure.send(error).unwrap_or_default();
-            kind.into()
-        })
+        let failure = written.as_ref().err().map(io::Error::kind);
+        report.send(written).unwrap_or_default();
+        failure.map_or(Ok(()), |kind| Err(kind.into()))
     });
+
     let created = context.client.create_volume(name, query, archive).await;
-    match failed.try_recv() {
-        Ok(source) if matches!(source.get_ref(), Some(cause) if cause.is::<IsExport>()) => {
+    // After an error from the node, the input may never end.
+    let written = if created.is_ok() { reported.await.ok() } else { reported.try_recv().ok() };
+    match written {
+        Some(Err(source)) if matches!(source.get_ref(), Some(cause) if cause.is::<IsExport>()) => {
             Err(CliError::Usage { message: source.to_string(), remedy: format!("use `farfork volume import {name} FILE`") })
         }
-        Ok(source) if source.kind() != io::ErrorKind::BrokenPipe => Err(CliError::Input { file, source }),
-        _ => Ok(created?),
+        Some(Err(source)) if source.kind() != io::ErrorKind::BrokenPipe => Err(CliError::Input { file, source }),
+        Some(Ok(skipped)) => Ok((created?, skipped)),
+        Some(Err(_)) | None => Ok((created?, Vec::new())),
     }
 }
 
-fn write_archive(from: &Path, body: &mut impl Write) -> io::Result<()> {
+/// Returns the files of a directory that the archive lacks.
+fn write_archive(from: &Path, body: &mut impl Write) -> io::Result<Vec<Omission>> {
     if from == Path::new("-") {
-        return copy_archive(io::stdin().lock(), body);
+        copy_archive(io::stdin().lock(), body)?;
+    } else if from.metadata()?.is_dir() {
+        let accepts = Accepts { holes: true, links_and_attributes: true, special_files: true };
+        return write_copy(body, from.canonicalize()?, ".".into(), accepts);
+    } else {
+        copy_archive(File::open(from)?, body)?;
     }
-    if !from.metadata()?.is_dir() {
-        return copy_archive(File::open(from)?, body);
-    }
-
-    let accepts = Accepts { holes: true, links_and_attributes: true, special_files: true };
-    for Omission { path, .. } in write_copy(body, from.canonicalize()?, ".".into(), accepts)? {
-        stderr_line!("skipped {}: it is a socket", one_line(&path.to_string_lossy()));
-    }
-    Ok(())
+    Ok(Vec::new())
 }
 
 fn copy_archive(mut archive: impl Read, body: &mut impl Write) -> io::Result<()> {

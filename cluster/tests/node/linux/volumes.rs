@@ -448,6 +448,13 @@ fn real_invalid_volumes_and_mounts_are_refused_with_their_cause() {
     create(&["--from", "/dev/null"], "is empty");
     create(&["--size", "257GiB"], "256 GiB");
     assert_eq!(listed(node), Value::Null);
+
+    let with_socket = tempfile::tempdir().unwrap();
+    std::os::unix::net::UnixListener::bind(with_socket.path().join("s")).unwrap();
+    let partial = node.cli(&["volume", "create", "partial", "--from", with_socket.path().to_str().unwrap()]);
+    assert!(partial.code == Some(5) && partial.err.contains("/s: it is a socket"), "{partial:?}");
+    node.json(&["volume", "rm", "partial"]);
+
     let mounts = [
         ("a", "NAME:/PATH"),
         ("./a:/a", "host directory"),
