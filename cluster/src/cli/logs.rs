@@ -15,7 +15,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Print the console output of a machine, which includes that of its background programs
 ///
-/// A node keeps the last 64 KiB, or 4 KiB of a machine that has exited. The last 4 KiB survive a pause, a move and a rollback.
+/// A node keeps the last 64 KiB, or 4 KiB of a machine that has ended. The last 4 KiB survive a pause, a move and a rollback.
 /// Exits with 5 if some output is no longer kept.
 #[derive(Debug, Args)]
 #[command(after_help = "\

@@ -106,6 +106,24 @@ fn real_exec_exits_with_its_program_and_forwards_terminal_eof() {
 }
 
 #[test]
+fn real_logs_outlast_every_end_of_a_machine() {
+    let node = node_with(BASE);
+    let ends: [&[&str]; 3] = [&["kill", "ID"], &["lifetime", "ID", "1s"], &["exec", "ID", "--", "poweroff", "-f"]];
+
+    for (end, machine) in ends.into_iter().zip(fork(&node, BASE, 3)) {
+        sh(&node, &machine, "echo last words >/dev/console");
+        in_time("the output is on the console", || node.cli(&["logs", &machine]).out.contains("last words"));
+
+        let arguments: Vec<&str> = end.iter().map(|word| if *word == "ID" { machine.as_str() } else { word }).collect();
+        node.cli(&arguments);
+        in_time("the machine ends", || !node.machines().contains(&machine));
+
+        let logs = node.cli(&["logs", &machine]);
+        assert!(logs.code == Some(0) && logs.out.contains("last words"), "{end:?}: {logs:?}");
+    }
+}
+
+#[test]
 fn real_exec_exits_despite_background_processes() {
     let node = node_with(BASE);
     let machine = &fork(&node, BASE, 1)[0];

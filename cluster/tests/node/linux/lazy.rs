@@ -5,10 +5,10 @@ use std::time::Duration;
 use types::{Digest, EXTENT_LEN};
 
 use super::disks::{only_child, open_bytes, read, write};
-use super::{BASE, PYTHON, cpu, exec, fork, in_time, node, provide, sh};
+use super::{BASE, PYTHON, cpu, exec, fork, in_time, node, provide, provide_with, sh};
 use crate::cluster::stage::Cluster;
-use crate::stored::{Archive, Stored};
-use crate::support::{Node, eventually};
+use crate::stored::Stored;
+use crate::support::{Node, eventually, ids};
 
 /// Returns the memory in bytes that a node's images take.
 pub(super) fn image_bytes(node: &Node) -> u64 {
@@ -332,32 +332,36 @@ fn real_later_branches_of_one_machine_take_only_what_has_changed_since() {
 
 #[test]
 fn real_corrupt_disk_extent_ends_its_reader_and_an_import_repairs_the_template() {
+    const TEMPLATE: &str = "filled";
+    const FILL_DISK: &str = "yes 0123456789abcde | head -c 512k >/data && sync && echo 3 >/proc/sys/vm/drop_caches";
     const READ_DISK: &str = "echo 3 >/proc/sys/vm/drop_caches && dd if=/dev/vda of=/dev/null bs=1M";
     let node = node(&[]);
-    let backup = provide(&node, BASE);
-    let (archive, directory) = (Archive::open(&backup), node.crash());
+    // Every block of this file is the same, so each extent that it fills has a known digest.
+    let filled = ["--rootfs", "base", "--ram", "64MiB", "--warm", FILL_DISK];
+    let backup = provide_with(&node, TEMPLATE, &filled);
+    let directory = node.crash();
     let stored = Stored::of(directory.path());
-    stored.flip(archive.cold_extent(archive.disk()));
+    stored.flip(Digest::of(&b"0123456789abcde\n".repeat(EXTENT_LEN / 16)));
     let node = Node::start_in(directory, &[&cpu()]);
 
-    let machines = fork(&node, BASE, 2);
+    let machines = ids(&node.json(&["fork", TEMPLATE, "-n", "2"])["children"]);
     let said = exec(&node, &machines[0], READ_DISK);
     assert_eq!(said.code, Some(125), "{said:?}");
     let ended = || node.json(&["show", &machines[0]])["machine"]["ended"].take();
     in_time("the reader has ended", || ended().is_object());
     assert!(ended()["reason"] == "PAGE_SOURCE_LOST" && ended().to_string().contains("corrupt"), "{}", ended());
     assert_eq!(sh(&node, &machines[1], "echo here"), "here", "a machine that does not read the extent keeps running");
-    let shown = node.json(&["template", "show", BASE.name]);
+    let shown = node.json(&["template", "show", TEMPLATE]);
     assert!(shown["damage"].is_string(), "{shown}");
-    let refused = node.cli(&["fork", BASE.name]);
-    assert!(refused.code == Some(4) && refused.err.contains("template base is damaged"), "{refused:?}");
+    let refused = node.cli(&["fork", TEMPLATE]);
+    assert!(refused.code == Some(4) && refused.err.contains("template filled is damaged"), "{refused:?}");
 
-    let refused = node.cli(&["template", "import", BASE.name, "/usr"]);
+    let refused = node.cli(&["template", "import", TEMPLATE, "/usr"]);
     assert!(refused.err.contains("/usr: is a directory"), "{refused:?}");
-    node.json(&["template", "import", BASE.name, backup.to_str().unwrap()]);
-    let shown = node.json(&["template", "show", BASE.name]);
-    assert!(shown["damage"].is_null() && stored.names() == [BASE.name], "{shown}, {:?}", stored.names());
-    sh(&node, &fork(&node, BASE, 1)[0], READ_DISK);
+    node.json(&["template", "import", TEMPLATE, backup.to_str().unwrap()]);
+    let shown = node.json(&["template", "show", TEMPLATE]);
+    assert!(shown["damage"].is_null() && stored.names() == [TEMPLATE], "{shown}, {:?}", stored.names());
+    sh(&node, &only_child(&node.json(&["fork", TEMPLATE])), READ_DISK);
 }
 
 #[test]

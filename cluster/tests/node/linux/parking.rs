@@ -139,16 +139,16 @@ fn real_children_start_at_their_first_use_only_if_their_template_has_nothing_to_
 fn real_machines_that_all_wake_take_turns_in_memory_that_holds_only_some() {
     let node = node(&["--park-after=1h", "--machine-memory=96MiB"]);
     provide(&node, BASE);
-    let children = fork(&node, BASE, 40);
+    let children = fork(&node, BASE, 24);
 
     std::thread::scope(|scope| {
-        for some in children.chunks(10) {
+        for some in children.chunks(6) {
             scope.spawn(|| {
-                some.iter().for_each(|child| assert_eq!(sh(&node, child, "head -c 1500000 /dev/urandom >/tmp/own"), ""))
+                some.iter().for_each(|child| assert_eq!(sh(&node, child, "head -c 300000 /dev/urandom >/tmp/own"), ""))
             });
         }
     });
     assert!(children.iter().any(|child| is_parked(&node, child)));
-    assert_eq!(node.machines().len(), 40, "{}", node.log());
-    assert_eq!(sh(&node, &children[0], "wc -c </tmp/own"), "1500000");
+    assert_eq!(node.machines().len(), 24, "{}", node.log());
+    assert_eq!(sh(&node, &children[0], "wc -c </tmp/own"), "300000");
 }

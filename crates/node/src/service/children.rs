@@ -451,9 +451,24 @@ impl Machines {
         good
     }
 
+    /// Puts the reason for a machine's end before an error of its agent, if it has ended.
+    fn with_exit_reason(&self, id: MachineId, error: EngineError) -> EngineError {
+        // A worker's connections close before the node learns of its end. Any request to it waits for that.
+        let _ = self.engine.console(id);
+
+        let cause = match (self.engine.connect(id), self.registry.running_machine(id)) {
+            (Err(EngineError { kind: ErrorKind::Ended(_), message, .. }), _) => message,
+            (_, Err(ended @ NodeError::Ended { .. })) => ended.to_string(),
+            _ => return error,
+        };
+        EngineError { message: format!("{cause}; {}", error.message), ..error }
+    }
+
     /// Kills a child that failed verification or setup, and returns the error to report. If the child had already exited, that
     /// error is its exit reason, which is more informative than `proof`.
     pub(super) fn end_failed(&self, id: MachineId, proof: EngineError) -> NodeError {
+        let proof = if proof.kind == ErrorKind::Guest { self.with_exit_reason(id, proof) } else { proof };
+
         match (self.registry.claim(id), proof.kind) {
             (Ok(id), ErrorKind::Ended(reason)) => {
                 self.reap_claimed(id, Ended { reason, detail: proof.message.clone() });

@@ -373,6 +373,11 @@ impl Machines {
     pub(super) fn end_claimed(&self, id: MachineId, why: &str) -> Result<(), NodeError> {
         // Release the claim even if the engine panics. A machine that stayed claimed could never be killed.
         let _claim = DropGuard::new((), |()| self.registry.release_claim(id));
+
+        // The console goes with the worker. A task's output is in its result, so it needs no request to the worker.
+        let is_task = self.known(id).is_some_and(|machine| machine.purpose.is_task());
+        let (tail, dropped_bytes) = if is_task { (Vec::new(), 0) } else { self.console_end(id) };
+
         let reason = match self.engine.kill(id) {
             Ok(()) | Err(EngineError { kind: ErrorKind::UnknownMachine, .. }) => Reason::Killed,
             Err(EngineError { kind: ErrorKind::Ended(reason), .. }) => reason,
@@ -381,7 +386,7 @@ impl Machines {
         tracing::debug!(machine = %id, %reason, "machine killed");
         metrics::killed();
         metrics::ended(reason);
-        self.registry.ended(id, Ended { reason, detail: why.to_owned() }, Arc::from([]), 0);
+        self.registry.ended(id, Ended { reason, detail: why.to_owned() }, Arc::from(tail), dropped_bytes);
         self.accounts().remove(id);
         Ok(())
     }

@@ -10,9 +10,11 @@ use uuid::Uuid;
 use vm::Class;
 
 use super::{ForkFrom, ForkReport, ForkSpec, Service};
-use crate::engine::Guest;
+use crate::engine::{Ended, Guest};
 use crate::error::NodeError;
 use crate::fake::FakeEngine;
+use crate::guest::blocking::AgentError;
+use crate::guest::guest_error;
 use crate::lifecycle::Step;
 use crate::registry::{Exit, Image, Origin};
 use crate::settings::MachineSettings;
@@ -61,6 +63,18 @@ fn retain_as_reader(service: &Service, image: &Image) -> ImageId {
 
 fn is_in_memory(service: &Service, image: ImageId) -> bool {
     service.engine.image(image).is_ok()
+}
+
+#[test]
+fn child_that_ends_during_its_setup_fails_with_the_reason() {
+    let (service, _data) = service("");
+    let machines = service.machines();
+    let child = first_child(&fork(&service, probe(), 1).unwrap());
+    let ended = Ended { reason: Reason::PageSourceLost, detail: "an extent is corrupt".to_owned() };
+    machines.reap_claimed(machines.registry.claim(child).unwrap(), ended);
+
+    let error = machines.end_failed(child, guest_error("setting the identity", &AgentError::Gone, &[])).to_string();
+    assert!(error.contains("an extent is corrupt") && error.contains("setting the identity"), "{error}");
 }
 
 #[test]
