@@ -149,7 +149,7 @@ fn assert_kernel_features(node: &Node, machine: &str) {
     assert_eq!(sandboxed.code, Some(0), "{sandboxed:?}");
     assert_eq!(
         sh(node, machine, "cat /sys/fs/cgroup/cgroup.controllers /proc/sys/kernel/pid_max"),
-        "cpuset cpu io memory pids\n4194304"
+        "cpuset cpu memory pids\n4194304"
     );
     sh(
         node,
