@@ -106,7 +106,10 @@ impl Forks {
             }
             Some(member) => match member.read().await {
                 Ok(state) => Some((member.node(), state)),
-                Err(_) if matches!(stage, Stage::Lookup) => return Ok(Continue(Stage::NoQuorum)),
+                // This node may store the template. An image has been tried here already.
+                Err(_) if matches!((stage, &request.from), (Stage::Lookup, ForkSource::Template(_))) => {
+                    return Ok(Continue(Stage::NoQuorum));
+                }
                 Err(error) => return Err(error.into()),
             },
         };

@@ -50,9 +50,14 @@ impl Links {
         let host = host_at(address);
         self.world.count(self.host, host, |messages| &mut messages.raft);
         self.world.pause(LATENCY_MS_MAX).await;
+        // A message that was dropped instead would prolong the lag until its sender's timeout.
+        while !self.world.hosts.lock()[host].receives_log {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+
         let peer = Peer { node: self.node, is_voter: self.is_voter(), name: None };
         let receiver = self.world.reach(self.host, host).filter(|other| to.is_none_or(|to| to.0 == other.node))?;
-        if !self.world.hosts.lock()[host].receives_log || receiver.member.address != address {
+        if receiver.member.address != address {
             return None;
         }
         let consensus = receiver.member.consensus.clone();

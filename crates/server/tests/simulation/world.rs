@@ -45,7 +45,7 @@ pub(crate) struct Host {
     pub(crate) last_store: Weak<Store>,
     /// Hosts reach each other if they are on the same side.
     pub(crate) side: bool,
-    /// Whether Raft's messages to this host arrive. Responses to its own messages always do.
+    /// Whether Raft's messages to this host arrive, or are held back. Responses to its own messages always do.
     pub(crate) receives_log: bool,
     /// Time by which API requests to this host, and its responses, are late.
     pub(crate) request_delay: Duration,

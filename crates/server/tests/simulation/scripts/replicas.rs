@@ -54,13 +54,20 @@ async fn fork_a_new_digest(world: &Arc<World>) -> Outcome {
     };
     let image = world.process(0).run(build).await?;
 
-    let request = ForkRequest::of(ForkSource::Image(image.digest.to_string()));
-    let forking = world.process(BEHIND).run(|process| async move {
-        let forked: ForkAnswer = process.post("/v1/forks", json!(request)).await?;
-        process.record_children("fork", forked);
-        Ok(())
-    });
-    while_catching_up(world, forking).await
+    let forking = || {
+        let request = ForkRequest::of(ForkSource::Image(image.digest.to_string()));
+        world.process(BEHIND).run(|process| async move {
+            let forked: ForkAnswer = process.post("/v1/forks", json!(request)).await?;
+            process.record_children("fork", forked);
+            Ok::<(), String>(())
+        })
+    };
+
+    // A node that cannot catch up must not claim that the image does not exist.
+    match forking().await {
+        Err(error) if error.contains("NO_QUORUM") => while_catching_up(world, forking()).await,
+        other => Err(format!("a fork on a node without the log gave {other:?}")),
+    }
 }
 
 async fn while_catching_up<T>(world: &World, request: impl Future<Output = T>) -> T {
