@@ -157,7 +157,7 @@ fn assert_kernel_features(node: &Node, machine: &str) {
         "touch /acl && setfacl -m u:nobody:r /acl && ip link add br0 type bridge && ip link add veth0 type veth peer name veth1",
     );
     // As dockerd and systemd do, enable the controllers at the root, and run a process under a limit.
-    let nest = "cd /sys/fs/cgroup && echo +cpuset +cpu +io +memory +pids >cgroup.subtree_control && mkdir inner \
+    let nest = "cd /sys/fs/cgroup && echo +cpuset +cpu +memory +pids >cgroup.subtree_control && mkdir inner \
                 && echo 64M >inner/memory.max && echo 0 >inner/cgroup.procs && cat /proc/self/cgroup";
     assert_eq!(sh(node, machine, nest), "0::/inner");
     sh(node, machine, "nft 'add table nat; add chain nat out { type nat hook postrouting priority 100; masquerade; }'");

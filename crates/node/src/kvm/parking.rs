@@ -21,6 +21,8 @@ use crate::guest::quiet::{Quiet, quiet_time};
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// With more awake machines than this, each is parked after a fifth of its usual time.
 const CROWD: usize = 128;
+/// While more machines than this wait to be parked, each request parks one before it wakes another.
+const BACKLOG_MAX: usize = 16;
 /// Time after which an unused machine is parked while a request waits for memory.
 const URGENT_DELAY: Duration = Duration::from_millis(300);
 /// A machine's time until it is parked doubles whenever that was in vain, this many times.
@@ -49,6 +51,8 @@ pub(super) struct Parking {
     /// The links of parked machines. Each is tagged with the number of its machine.
     links: OwnedFd,
     table: Mutex<Table>,
+    /// The machines that are due to be parked.
+    backlog: Mutex<Vec<Arc<Parkable>>>,
     room: Mutex<Room>,
     room_changed: Condvar,
 }
@@ -99,6 +103,7 @@ impl Parking {
             delay,
             links: epoll::create(epoll::CreateFlags::CLOEXEC)?,
             table: Mutex::default(),
+            backlog: Mutex::default(),
             room: Mutex::new(Room { free_bytes: u64::MAX, ..Room::default() }),
             room_changed: Condvar::new(),
         });
@@ -166,6 +171,11 @@ impl Parking {
 
     /// Returns a machine's worker, and starts one if necessary.
     pub(super) fn wake(&self, machine: &Arc<Parkable>) -> Result<Arc<Jailed>, EngineError> {
+        // Otherwise many requests would outrun the few threads that park, and the awake machines would slow those down further.
+        if !matches!(machine.peek(), Form::Awake(_)) && self.backlog.lock().len() > BACKLOG_MAX {
+            self.park_next();
+        }
+
         self.wake_within(machine, ROOM_TIMEOUT)
     }
 
@@ -213,16 +223,11 @@ impl Parking {
     /// Parks the machines that have been unused for long enough.
     fn park_unused(&self) {
         std::thread::sleep(CHECK_INTERVAL);
-        let due = Mutex::new(self.take_unused());
-        let thread_count = crate::cores::count().min(due.lock().len());
+        let due = self.take_unused();
+        let thread_count = crate::cores::count().min(due.len());
+        *self.backlog.lock() = due;
 
-        let work = || {
-            for machine in std::iter::from_fn(|| due.lock().pop()) {
-                if let Err(error) = self.park(&machine) {
-                    tracing::debug!(machine = %machine.forked_as, %error, "cannot park a machine");
-                }
-            }
-        };
+        let work = || while self.park_next() {};
         std::thread::scope(|scope| {
             for _ in 1..thread_count {
                 // If no thread can be started, this one does all the work.
@@ -230,6 +235,15 @@ impl Parking {
             }
             work();
         });
+    }
+
+    /// Tries to park a machine of the backlog. Returns `false` if there is none.
+    fn park_next(&self) -> bool {
+        let Some(machine) = self.backlog.lock().pop() else { return false };
+        if let Err(error) = self.park(&machine) {
+            tracing::debug!(machine = %machine.forked_as, %error, "cannot park a machine");
+        }
+        true
     }
 
     /// Returns the machines that are due, and records the attempt.
