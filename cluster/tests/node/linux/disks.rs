@@ -58,6 +58,17 @@ fn assert_write_fails(node: &Node, machine: &str, mib: u32) {
 }
 
 #[test]
+fn real_small_writes_stay_in_the_page_cache() {
+    let node = node_with(BASE);
+    let machine = &fork(&node, BASE, 1)[0];
+
+    let count_writes = "awk '{ print $5 }' /sys/block/vda/stat";
+    let counts = sh(&node, machine, &format!("sync; {count_writes}; echo x >>/etc/hosts; sleep 0.5; {count_writes}"));
+    let (before, after) = counts.split_once('\n').unwrap();
+    assert_eq!(before, after);
+}
+
+#[test]
 fn real_disk_writes_survive_every_way_of_copying_a_machine() {
     let cluster = Cluster::for_linux("disks", 2, 1);
     let (here, there) = (cluster.node(0), cluster.node(1));

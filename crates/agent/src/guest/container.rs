@@ -20,9 +20,10 @@ use crate::build::{BUILD_MODE, CONTAINER_MODE};
 const OPEN_FILES: Rlimit = Rlimit { current: Some(65_536), maximum: Some(1_048_576) };
 const UNLIMITED: Rlimit = Rlimit { current: None, maximum: None };
 const SYSCTLS: [(&str, &str); 4] = [
-    // Write files back only on `sync`, or when many pages are dirty. The disk does not outlive the machine's memory, and periodic
-    // writeback would wake every idle child. Mounting a persistent volume turns it on again.
-    ("vm/dirty_writeback_centisecs", "0"),
+    // Write files back on `sync`, when many pages are dirty, or once a day. The disk does not outlive the machine's memory, and
+    // frequent writeback would wake every idle child. With 0, the kernel's flusher would run at once after each fork's first write,
+    // and in a cgroup it would write the file. Mounting a volume changes the interval.
+    ("vm/dirty_writeback_centisecs", "8640000"),
     // Raise the system-wide limit on open files. In a guest with little RAM, the default is below the per-process limit.
     ("fs/file-max", "2097152"),
     ("net/ipv4/ip_unprivileged_port_start", "0"),

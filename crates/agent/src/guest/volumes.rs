@@ -25,7 +25,7 @@ use crate::protocol::{FrameError, ToAgent, receive};
 use crate::sys;
 
 const DEVICE: &str = "/dev/vdb";
-/// The interval of periodic writeback, which is off unless a machine writes to a volume, and Linux's default for it.
+/// The interval of periodic writeback, which is short only while a machine writes to a volume, and Linux's default for it.
 const WRITEBACK_INTERVAL: (&str, &str) = ("/proc/sys/vm/dirty_writeback_centisecs", "500");
 /// Time for which a busy volume is tried again, since its last user may be exiting.
 const BUSY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -87,6 +87,11 @@ impl Volumes {
         create_directories(Path::new(path), None).map_err(|error| context(&format!("creating {path}"), error))?;
         let mount_point = fs::canonicalize(path)?;
         self.check_mount_point(&mount_point).map_err(|error| context(path, error))?;
+
+        // With the usual long interval, a timer could be set for the volumes' disk that would hold up their writeback later.
+        if self.is_empty() {
+            fs::write(WRITEBACK_INTERVAL.0, "0").map_err(|error| context("turning writeback off", error))?;
+        }
 
         let partition = i32::from(slot) + 1;
         let device = add_partition(partition, u64::from(slot) * SLOT_BYTES, mount.size.bytes())
