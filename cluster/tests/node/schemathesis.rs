@@ -34,8 +34,13 @@ const NEVER: &Without = &[
 
 #[test]
 fn responses_match_the_description() {
-    let without =
-        [("templates_build", "the fake engine has no guests and responds with 503"), ("templates_content", "the same")];
+    let without = [
+        ("templates_build", "the fake engine has no guests and responds with 503"),
+        ("templates_content", "the same"),
+        ("machines_pause", "the fake engine cannot save a machine, and responds with 503"),
+        ("machines_snapshot", "the same"),
+        ("history_adopt", "the same"),
+    ];
     run(&Node::start(""), &without);
 }
 
