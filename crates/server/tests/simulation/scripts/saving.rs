@@ -17,6 +17,9 @@ use crate::process::Process;
 use crate::run::{is_healthy, reach};
 use crate::world::World;
 
+/// The delay of requests to the node that crashes, and of its responses.
+const ANSWER_DELAY: Duration = Duration::from_millis(300);
+
 pub(super) async fn keep_checkpoints(process: Arc<Process>) -> Outcome {
     let id = fork(&process, process.host, json!({})).await?;
     let checkpoint = async |request: Value| {
@@ -55,8 +58,6 @@ pub(super) async fn keep_checkpoints(process: Arc<Process>) -> Outcome {
 
 /// The node that resumes a machine crashes as soon as the log has recorded the resume.
 pub(super) async fn lose_the_resuming_node(world: &Arc<World>, receiver: usize) -> Outcome {
-    let mut unanswered = 0;
-
     for destination in (0..world.host_count()).filter(|host| *host != receiver) {
         let source = other_host(world, destination);
         let id = world.process(source).run(move |process| async move { fork(&process, source, json!({})).await }).await?;
@@ -64,6 +65,8 @@ pub(super) async fn lose_the_resuming_node(world: &Arc<World>, receiver: usize) 
         operate(world, source, id, "pause", json!({})).await?;
         sleep(SETTLE).await;
 
+        // Otherwise the answer could arrive before any replica has applied the resume.
+        world.hosts.lock()[destination].request_delay = ANSWER_DELAY;
         let crashing = async {
             while world.processes().iter().all(|process| process.state().paused.contains_key(&id)) {
                 sleep(Duration::from_millis(1)).await;
@@ -72,21 +75,19 @@ pub(super) async fn lose_the_resuming_node(world: &Arc<World>, receiver: usize) 
         };
         let (resumed, ()) =
             tokio::join!(operate(world, receiver, id, "resume", json!({ "on": format!("node-{destination}") })), crashing);
+        world.hosts.lock()[destination].request_delay = Duration::ZERO;
         Process::start(world, destination).await;
         reach(world, "the node is back", |process| async move { is_healthy(&process).await }).await?;
         sleep(SETTLE).await;
 
-        // After an answer, this is the crash of a running machine.
-        let Err(error) = resumed else { continue };
+        let Err(error) = resumed else { return Err("the answer has come before the crash".to_owned()) };
         if !error.contains(ErrorCode::OutcomeUnknown.as_str()) {
             return Err(format!("a resume whose node has crashed says: {error}"));
         }
         operate(world, receiver, id, "rollback", json!({})).await?;
         host_of(world, id)?;
-        unanswered += 1;
     }
-
-    if unanswered > 0 { Ok(()) } else { Err("no crash has come before the answer".to_owned()) }
+    Ok(())
 }
 
 async fn operate(world: &World, host: usize, id: MachineId, operation: &'static str, request: Value) -> Outcome {
