@@ -2,7 +2,7 @@
 //! the same key sends an identical request.
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -14,7 +14,6 @@ use super::error::JobError;
 use super::limits::FILES_MAX;
 use super::spec::SentFile;
 use crate::cli::error::CliError;
-use crate::cli::output::printable;
 
 /// Returns the archive in base64, or `None` if there are no files.
 pub(super) fn pack(files: &[SentFile]) -> Result<Option<String>, CliError> {
@@ -82,14 +81,9 @@ fn place(file: &SentFile) -> Result<PathBuf, CliError> {
 }
 
 fn collect(top: Found, entries: &mut BTreeMap<PathBuf, Found>) -> Result<(), CliError> {
-    let named = top.path.clone();
     let mut walk = Walk::new(top);
 
     while let Some(found) = walk.next() {
-        if found.metadata.file_type().is_socket() && found.path != named {
-            stderr_line!("skipped {}: it is a socket", printable(&found.path.display().to_string()));
-            continue;
-        }
         if found.is_special() {
             return Err(JobError::NoFile { path: found.path }.into());
         }
@@ -180,7 +174,6 @@ mod tests {
         assert_eq!(names(&[sent(&at.path().join("tree/sub/link"), "/srv/")]), ["srv/link"]);
         symlink("tree/sub", at.path().join("alias")).unwrap();
         assert_eq!(names(&[sent(&at.path().join("alias"), "/")]), ["alias", "alias/link", "alias/run"]);
-        let _socket = std::os::unix::net::UnixListener::bind(at.path().join("tree/sub/socket")).unwrap();
         assert_eq!(names(&[sent(&at.path().join("tree/sub"), "/")]), ["sub", "sub/link", "sub/run"]);
         let long = format!("/{}/x", "d".repeat(200));
         assert_eq!(names(&[sent(&file, &long)]), [long[1..].to_owned()]);
@@ -212,6 +205,10 @@ mod tests {
         assert_eq!(twice.to_string(), "two files to upload have the same target /x");
         let device = archive(&[sent(Path::new("/dev/null"), "/x")]).unwrap_err();
         assert!(matches!(device.downcast_ref::<JobError>(), Some(JobError::NoFile { .. })), "{device}");
+        let with_socket = tempfile::tempdir().unwrap();
+        std::os::unix::net::UnixListener::bind(with_socket.path().join("s")).unwrap();
+        let socket = archive(&[sent(with_socket.path(), "/x")]).unwrap_err();
+        assert!(socket.to_string().contains("/s is neither"), "{socket}");
         assert!(matches!(archive(&[sent(Path::new("/nowhere"), "/x")]), Err(CliError::Input { .. })));
         File::create(&file).unwrap().set_len(FILES_MAX + 1).unwrap();
         let large = archive(&[sent(&file, "/x")]).unwrap_err();
