@@ -5,9 +5,11 @@ use types::{ExtentIndex, ExtentMap, GuestAddress, LayerIndex, MachineId, MemoryS
 use uuid::Uuid;
 
 use super::protocol::{
-    Exit, Failure, FromWorker, FromZygote, LazyRange, Onto, ToWorker, ToZygote, WireClass, WireFrozen, WireImage, encode,
+    Continuation, Exit, Failure, FromWorker, FromZygote, LazyRange, Onto, ToWorker, ToZygote, WireClass, WireFrozen, WireImage,
+    WireParked, encode,
 };
 use crate::class::Class;
+use crate::image::changes::Changes;
 use crate::linux::Start;
 use crate::probe::Command;
 
@@ -17,6 +19,16 @@ fn id() -> MachineId {
 
 fn failure() -> Failure {
     Failure { message: "what".into(), remedy: "do".into(), errno: 12 }
+}
+
+fn continuation() -> Continuation {
+    Continuation { is_plugged: true, captured_ns: 1, console: b"last".to_vec(), dropped_bytes: 2, flows: Vec::new() }
+}
+
+fn parked(state: &[u8]) -> WireParked {
+    let mut changes = Changes::default();
+    changes.written.insert(3..70);
+    WireParked { changes: Changes::encode(&[changes]), state: state.to_vec(), continuation: continuation() }
 }
 
 fn map() -> ExtentMap {
@@ -104,5 +116,8 @@ pub(crate) fn all(state: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
         ("no-answer", encode(&FromWorker::Answer { vcpu: 0, answer: Err(failure()) })),
         ("printed", encode(&FromWorker::Console { bytes: b"hello".to_vec(), dropped: 1 })),
         ("ended", encode(&FromWorker::Ended { reason: Reason::Oom, detail: "numbers".into(), console: b"last".to_vec() })),
+        ("park", encode(&ToWorker::Park { quiet_since_ns: 1 })),
+        ("patch", encode(&ToWorker::Patch { state: state.to_vec(), continuation: Some(Box::new(continuation())) })),
+        ("parked", encode(&FromWorker::Parked(Ok(Some(Box::new(parked(state))))))),
     ]
 }
