@@ -18,6 +18,7 @@ use membership::background::run_to_completion;
 use membership::forward::lost_others;
 use membership::peers::{MachineRequest, Message};
 use membership::{LocalNode, OperationError};
+use node::engine::Expected;
 use node::history;
 use node::service::Capture;
 use node::settings::Record;
@@ -202,7 +203,8 @@ impl MachineBackups {
         });
         admitting.await?;
 
-        let captures = self.copies.capture_at_once(&guards).await?;
+        // A machine whose image is a patch can be parked again afterwards.
+        let captures = self.copies.capture_at_once(&guards, Expected::FewChildren).await?;
         let mut saves = Vec::new();
         for ((record, checkpoint), capture) in members.into_iter().zip(captures.clone()) {
             saves.push(self.save(record, checkpoint, capture));

@@ -57,8 +57,8 @@ impl Service {
     ///
     /// # Errors
     /// [`NodeError`] if the machine has ended or cannot be frozen.
-    pub fn capture(&self, guard: &MachineGuard) -> Result<Capture, NodeError> {
-        self.freeze_branch(guard.id(), Expected::AnyUse).map(|(image, _)| Capture(image))
+    pub fn capture(&self, guard: &MachineGuard, expected: Expected) -> Result<Capture, NodeError> {
+        self.freeze_branch(guard.id(), expected).map(|(image, _)| Capture(image))
     }
 
     /// Records that all children of a capture have been started on this node. Does not block.
