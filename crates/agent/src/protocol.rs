@@ -48,6 +48,8 @@ pub const LONG_MAX: usize = 4 << 20;
 /// The message that refuses [`ToAgent::ExecAsImage`] in a machine without such defaults. Clients compare it.
 pub const NO_IMAGE_DEFAULTS: &str =
     "the template has no default user or working directory: it was not built from an image that starts a program";
+/// The reason with which the identity step `main` is skipped if the main process does nothing until its first request.
+pub const MAIN_IS_PASSIVE: &str = "the main process is notified with its first request";
 /// Maximum number of steps in a [`FromAgent::Ready`] report.
 pub const STEPS_MAX: usize = 64;
 /// Maximum length in bytes of a [`Step`]'s name, and of the text in its outcome.

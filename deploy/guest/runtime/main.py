@@ -99,10 +99,16 @@ def _reseed_torch(seed: bytes) -> None:
 
 @on_fork
 def _trust_authority(seed: bytes) -> None:
-    with contextlib.suppress(FileNotFoundError), open(CA_VARIABLES, "rb") as file:
+    # In a new child, an exception costs more than this check.
+    if not os.access(CA_VARIABLES, os.R_OK):
+        return
+    with open(CA_VARIABLES, "rb") as file:
         for entry in file.read().split(b"\0")[:-1]:
             name, _, value = entry.partition(b"=")
             os.environb.setdefault(name, value)
+
+
+_OWN_HOOKS = list(_hooks)
 
 
 def _run_hooks(seed: bytes) -> Message:
@@ -135,6 +141,18 @@ def _on_branch(*_: object) -> None:
         # A hook may fail on a partly imported module. The `forked` message after the request then retries.
         if machine not in _forks and (response := _run_hooks(os.urandom(32)))["ok"]:
             _forks[machine] = response
+
+
+def _is_passive() -> bool:
+    """Whether nothing runs in this process until its first request, so that the hooks can wait until then."""
+    handlers = [signal.getsignal(number) for number in signal.valid_signals()]
+    has_handlers = any(callable(handler) and handler not in (_on_interrupt, _on_branch) for handler in handlers)
+    has_threads = len(os.listdir("/proc/self/task")) > 1
+    if has_handlers or has_threads or _has_workers or _hooks != _OWN_HOOKS:
+        return False
+
+    # A hook that fails must fail the fork.
+    return bool(_run_hooks(os.urandom(32))["ok"])
 
 
 def _note_worker() -> None:
@@ -287,10 +305,11 @@ def main() -> None:
     signal.signal(signal.SIGURG, _on_branch)
     # Python creates its AST types on the first compilation. Trigger that here instead of in each fork.
     _eval({"code": "None", "stream": True})
+    is_passive = _is_passive()
     # The garbage collector writes to each object that it visits, which copies shared pages in a fork. Exempt imported objects.
     gc.collect()
     gc.freeze()
-    _send(channel, {"op": "ready"})
+    _send(channel, {"op": "ready", "passive": is_passive})
     operations = {"eval": _eval, "forked": _forked}
     while True:
         (length,) = struct.unpack("<I", _receive(channel, 4))

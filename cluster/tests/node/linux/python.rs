@@ -44,6 +44,46 @@ const KNOWN: &[(&str, &str)] = &[
     ),
 ];
 
+/// Starts another main process with a module of this text, and returns its first message.
+const FIRST_MESSAGE: &str = "import os, subprocess
+def first_message(text):
+    open('/dev/shm/module.py', 'w').write(text)
+    ours, its = socket.socketpair()
+    with subprocess.Popen(['python3', '-B', '/usr/lib/farfork/main.py', 'module'], stdin=its, env={**os.environ, 'PYTHONPATH': '/dev/shm'}) as main:
+        message = json.loads(ours.recv(100)[4:])
+        main.kill()
+    return message";
+
+#[test]
+fn real_forks_wait_for_a_main_process_only_if_it_may_run_before_its_first_request() {
+    let node = node_with(PYTHON);
+    let children = fork(&node, PYTHON, 2);
+    let shown = node.cli(&["show", &children[0]]).out;
+    assert!(shown.contains(agent::protocol::MAIN_IS_PASSIVE), "{shown}");
+
+    let draw = |machine: &str| eval(&node, machine, "random.getrandbits(64)");
+    assert_ne!(draw(&children[0]), draw(&children[1]));
+
+    // Evaluated code may have started anything.
+    let branch = super::disks::only_child(&node.json(&["branch", &children[0]]));
+    assert!(!node.cli(&["show", &branch]).out.contains(agent::protocol::MAIN_IS_PASSIVE));
+    assert_ne!(draw(&children[0]), draw(&branch));
+
+    let main = r#"--main=printf '\035\0\0\0{"op":"ready","passive":true}' >&0"#;
+    let built = node.cli(&["template", "build", "dead", "--rootfs=base", "--ram=64MiB", main]);
+    assert!(built.code != Some(0) && built.err.contains("trying the main process"), "{built:?}");
+
+    eval(&node, &branch, FIRST_MESSAGE);
+    for (module, is_passive) in [
+        ("pass", "True"),
+        ("import _thread, time; _thread.start_new_thread(time.sleep, (99,))", "False"),
+        ("import signal; signal.signal(signal.SIGALRM, print)", "False"),
+        ("import __main__; __main__.on_fork(len)", "False"),
+    ] {
+        assert_eq!(eval(&node, &branch, &format!("first_message({module:?})['passive']")), is_passive, "{module}");
+    }
+}
+
 #[test]
 fn real_guests_compute_the_same_results_as_hosts() {
     let node = node_with(PYTHON);

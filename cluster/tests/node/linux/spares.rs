@@ -18,6 +18,17 @@ const TICKING: Shared = Shared {
     arguments: &["--rootfs", "base", "--ram", "64MiB", "--warm", "(while sleep 0.1; do date +%s; done > /tmp/ticks 2>&1 &)"],
 };
 
+/// Has a main process with a hook.
+const HOOKED: Shared = Shared {
+    name: "with-hook",
+    arguments: &[
+        "--rootfs=python",
+        "--ram=128MiB",
+        "--warm=echo 'import __main__; __main__.on_fork(len)' >/usr/lib/farfork/hook.py",
+        "--main=python3 /usr/lib/farfork/main.py hook",
+    ],
+};
+
 fn unix_time() -> f64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs_f64()
 }
@@ -178,7 +189,7 @@ fn spare_children_do_not_keep_an_idle_template_in_memory() {
 }
 
 #[test]
-fn a_connected_fork_takes_a_spare_child_only_if_the_template_has_no_main_process() {
+fn a_connected_fork_takes_a_spare_child_only_if_no_hooks_run_in_it() {
     let network = Network::new("spares", 1).unwrap();
     if let Some(reason) = network.why_shared() {
         return println!("SKIPPED: guests with a network, since there are no network namespaces here: {reason}");
@@ -189,9 +200,12 @@ fn a_connected_fork_takes_a_spare_child_only_if_the_template_has_no_main_process
     sh(&node, id(&child), &format!("ping -c 1 -W 60 {}", gateway(child["address"].as_str().unwrap())));
 
     provide(&node, PYTHON);
-    take_spare(&node, PYTHON, &[], Duration::ZERO);
+    take_spare(&node, PYTHON, &["--network"], Duration::ZERO);
+
+    provide(&node, HOOKED);
+    take_spare(&node, HOOKED, &[], Duration::ZERO);
     std::thread::sleep(Duration::from_millis(500));
-    assert_no_spares(&node, PYTHON, &["--network"]);
+    assert_no_spares(&node, HOOKED, &["--network"]);
 }
 
 #[test]

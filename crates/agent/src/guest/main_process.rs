@@ -25,7 +25,7 @@ use super::log;
 use super::oom::OomLog;
 use super::reaper::{Reaper, pid_of};
 use super::streams::wait_for;
-use crate::protocol::{Exit, FromAgent, Identity, MAIN_MESSAGE_MAX, PIECE, ToAgent, receive, send};
+use crate::protocol::{Exit, FromAgent, Identity, MAIN_IS_PASSIVE, MAIN_MESSAGE_MAX, PIECE, ToAgent, receive, send};
 
 /// Time that the main process gets to run its fork hooks in a child of a template.
 const FORKED_TIMEOUT: Duration = Duration::from_secs(120);
@@ -54,6 +54,8 @@ pub(super) struct MainProcess {
     output: Arc<Output>,
     /// A `forked` message that has to be sent before any further request.
     pending_fork: Mutex<Option<String>>,
+    /// Whether the process has said that it does nothing until its first request, and has not had one yet.
+    is_passive: AtomicBool,
     /// Whether the client of the running request is gone, so that the next client may interrupt it.
     is_orphaned: AtomicBool,
     /// Text that describes how the main process exited. Set when the exit is first noticed.
@@ -106,12 +108,13 @@ impl MainProcess {
             channel: Mutex::new(Channel { socket, is_fork_unanswered: false, fork_failure: None }),
             output,
             pending_fork: Mutex::default(),
+            is_passive: AtomicBool::new(false),
             is_orphaned: AtomicBool::new(false),
             exit: OnceLock::new(),
         };
         let ready = main.channel.lock().receive();
         match ready {
-            Ok(_) => Ok(main),
+            Ok(message) => Ok(Self { is_passive: AtomicBool::new(says_passive(&message)), ..main }),
             Err(error) => {
                 let error = main.explain(error);
                 // Copy the process's remaining output to the console now, because the node reads the console after this error.
@@ -130,6 +133,8 @@ impl MainProcess {
     /// if given, and the client's signals to the process.
     pub(super) fn request(&self, request: &[u8], mut client: Client<'_>) -> io::Result<Vec<u8>> {
         let mut channel = self.wait_for_turn(&mut client)?;
+        // This precedes the delivery, so that a fork is either pending by then or notifies the process itself.
+        let was_passive = self.is_passive.swap(false, Ordering::SeqCst);
         self.is_orphaned.store(false, Ordering::Relaxed);
         let reading = client.is_some().then(|| self.output.reading.lock());
         if reading.is_some() {
@@ -137,6 +142,10 @@ impl MainProcess {
             self.output.flush(&mut None);
         }
         let response = self.deliver_fork(&mut channel, &mut client, reading.is_some()).and_then(|()| {
+            // This would have failed the fork.
+            if was_passive && let Some(why) = &channel.fork_failure {
+                return Err(io::Error::other(format!("the code has not run: {why}")));
+            }
             if let Some(stream) = &mut client
                 && let Some(why) = channel.fork_failure.take()
             {
@@ -161,6 +170,10 @@ impl MainProcess {
         let seed: String = identity.seed.iter().map(|byte| format!("{byte:02x}")).collect();
         let message = format!(r#"{{"op":"forked","seed":"{seed}","machine":"{}"}}"#, identity.id.as_uuid());
         *self.pending_fork.lock() = Some(message.clone());
+        if self.is_passive.load(Ordering::SeqCst) {
+            return Ok(Some(MAIN_IS_PASSIVE.to_owned()));
+        }
+
         let Some(mut channel) = self.channel.try_lock().filter(|channel| !channel.is_fork_unanswered) else {
             let new = format!("{FORK_FILE}.new");
             fs::write(&new, identity.id.as_uuid().to_string())?;
@@ -348,6 +361,10 @@ fn fork_failure(response: &[u8]) -> Option<String> {
     let is_ok = response.starts_with(b"{\"ok\":true") || response.starts_with(b"{\"ok\": true");
     (!is_ok)
         .then(|| format!("the main process responded with {}", String::from_utf8_lossy(&response[..response.len().min(1024)])))
+}
+
+fn says_passive(ready: &[u8]) -> bool {
+    String::from_utf8_lossy(ready).replace(' ', "").contains(r#""passive":true"#)
 }
 
 fn is_closed(error: &io::Error) -> bool {

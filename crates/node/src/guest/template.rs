@@ -282,6 +282,26 @@ pub fn run_empty_command(parent: &dyn Parent) {
     }
 }
 
+/// Has the main process evaluate nothing, which runs its fork hooks and the code that every evaluation needs.
+///
+/// # Errors
+/// [`EngineError`] of kind [`ErrorKind::Guest`] if the process has exited, or a hook fails.
+pub fn run_empty_evaluation(parent: &dyn Parent) -> Result<(), EngineError> {
+    const STEP: &str = "trying the main process in the first child";
+    const REQUEST: &[u8] = br#"{"op":"eval","code":"0"}"#;
+
+    let response = with_agent(parent, STEP, EMPTY_COMMAND_TIMEOUT, |client| {
+        let bytes = u32::try_from(REQUEST.len()).expect("a short request");
+        client.send_all(&[ToAgent::Ask { bytes }, ToAgent::Data(REQUEST.to_vec())])?;
+        Ok(client.next_message())
+    });
+    match response {
+        Ok(Err(error @ AgentError::Failed(_))) => Err(guest_error(STEP, &error, &parent.console())),
+        // The template's own programs may have ended the child, or keep it busy.
+        _ => Ok(()),
+    }
+}
+
 /// Closes the gate: the agent stops all other guest processes, so that the machine can be frozen as a template.
 ///
 /// # Errors

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use agent::protocol::{GROW_ROOT, PORT};
+use agent::protocol::{GROW_ROOT, MAIN_IS_PASSIVE, Outcome, PORT};
 use parking_lot::Mutex;
 use types::{DiskSize, EXTENT_LEN, EXTENT_SIZE, ExtentIndex, MachineId, Tenant};
 use uuid::Uuid;
@@ -114,9 +114,12 @@ impl KvmEngine {
             None,
             Fork { since: Instant::now(), children: 1 },
         );
-        assigned.map_err(|error| guest_error("starting the first child", &error, &Parent::console(&child)))?;
+        let readiness = assigned.map_err(|error| guest_error("starting the first child", &error, &Parent::console(&child)))?;
         let until_ready = child.touched().map_err(pool_error)?;
         template::run_empty_command(&child);
+        if readiness.steps.iter().any(|step| step.outcome == Outcome::Skipped(MAIN_IS_PASSIVE.to_owned())) {
+            template::run_empty_evaluation(&child)?;
+        }
         // The template's own programs are running by now, and may have ended the child.
         image.record_working_set(child.touched().unwrap_or(until_ready));
         self.pool.share_code(image);
