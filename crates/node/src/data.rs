@@ -5,6 +5,7 @@
 //!   lock             locked (flock) while the node runs; contains its PID
 //!   node.json        {"format":1,"node":"<uuid>"}
 //!   store/           the image store, see the crate `store`
+//!   code/            a cache of the templates' translated code, see kvm/code_files.rs
 //!   images/          image files of earlier releases, until they have moved into the store
 //!   trust/           certificates of trusted nodes, see trust.rs
 //! ```

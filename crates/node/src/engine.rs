@@ -109,7 +109,7 @@ pub trait Machines: Send + Sync + 'static {
         HashSet::new()
     }
 
-    /// Sets the memory in bytes that is left for such machines to wake in.
+    /// Sets the memory in bytes that is left for parked machines to wake in. If there is none, idle machines are parked early.
     fn set_room(&self, _bytes: u64) {}
 
     /// Takes spare children for a fork: as many as it asks for, or none. They are machines from now on, and are paused.

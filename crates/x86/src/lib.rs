@@ -46,6 +46,6 @@ pub use cpu::{Cpu, Exit, Stuck};
 pub use state::{Activity, BadState, Pending, Segment, State, Table};
 pub use sys::memory::{Ram, leave_wait};
 pub use sys::native::check_executable_memory;
-pub use sys::shared::{BlockLog, SHARED_CODE_FILE_LEN};
+pub use sys::shared::{BlockLog, SHARED_CODE_FILE_LEN, export_units, import_units};
 #[cfg(feature = "testing")]
 pub use translator::check::check_translations;

@@ -99,7 +99,10 @@ fn real_timers_and_packets_wake_parked_machines() {
                  threading.Thread(target=serve).start()";
     eval(node, &server, serve);
 
+    // Neither keeps it from being parked.
     node.json(&["checkpoint", &server]);
+    let backups = tempfile::tempdir().unwrap();
+    node.json(&["backup", backups.path().to_str().unwrap()]);
 
     // The first packet opens a connection, which then outlasts both processes.
     wait_until_parked(node, &server);
@@ -117,8 +120,9 @@ fn real_timers_and_packets_wake_parked_machines() {
 #[test]
 fn real_children_start_at_their_first_use_only_if_their_template_has_nothing_to_do() {
     let node = node(&["--park-after=1h"]);
-    provide(&node, BASE);
-    let children = fork(&node, BASE, 12);
+    // The agent records the file in the background.
+    provide_with(&node, "written", &["--rootfs", "base", "--ram", "64MiB", "--warm", "touch /file"]);
+    let children = ids(&node.json(&["fork", "written", "-n", "12"])["children"]);
     assert_eq!(children.iter().filter(|child| is_parked(&node, child)).count(), 11);
 
     let who = "hostname; cat /proc/sys/kernel/random/uuid";
@@ -151,4 +155,11 @@ fn real_machines_that_all_wake_take_turns_in_memory_that_holds_only_some() {
     assert!(children.iter().any(|child| is_parked(&node, child)));
     assert_eq!(node.machines().len(), 24, "{}", node.log());
     assert_eq!(sh(&node, &children[0], "wc -c </tmp/own"), "300000");
+
+    // Children with variables all start at once. Another fork is refused until the node is within its limit again.
+    node.json(&["kill", "--all"]);
+    let children = ids(&node.json(&["fork", BASE.name, "-n", "28", "-e", "A=b"])["children"]);
+    in_time("a machine is parked", || children.iter().any(|child| usage(&node, child)["is_parked"] == true));
+    in_time("the node has room again", || node.cli(&["fork", BASE.name]).code == Some(0));
+    assert_eq!(node.machines().len(), 29, "{}", node.log());
 }

@@ -110,6 +110,35 @@ fn code_of_an_imported_template_is_shared_and_is_decoded_again_for_a_new_zygote(
 }
 
 #[test]
+fn translated_code_outlasts_its_node_but_not_its_template_or_damage() {
+    let node = node(&["--spare-children=0"]);
+    node.json(&[&["template", "build", BASE.name], BASE.arguments].concat());
+    let directory = node.path().join("data/code");
+    let saved = || fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path()).collect::<Vec<_>>();
+    let restart = |node: Node| Node::start_in(node.crash(), &["--cpu=soft", "--spare-children=0"]);
+    let first_child_has_code = |node: &Node| {
+        let child = fork(node, BASE, 1).remove(0);
+        let has_code = !mapped(node).is_empty();
+        assert_eq!(sh(node, &child, WORK), "5050");
+        has_code
+    };
+
+    let node = restart(node);
+    assert!(first_child_has_code(&node), "{}", node.log());
+
+    let [path] = &saved()[..] else { panic!("{:?}", saved()) };
+    let mut bytes = fs::read(path).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    fs::write(path, bytes).unwrap();
+    let node = restart(node);
+    assert!(!first_child_has_code(&node) && node.log().contains("the file is corrupt"), "{}", node.log());
+
+    node.json(&["kill", "--all"]);
+    node.json(&["template", "rm", BASE.name]);
+    in_time("the file is removed", || saved().is_empty());
+}
+
+#[test]
 fn sharing_can_be_turned_off() {
     let node = node(&["--no-shared-code"]);
     provide(&node, BASE);

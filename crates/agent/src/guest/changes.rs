@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 use rustix::io::Errno;
@@ -44,6 +44,8 @@ pub(super) struct Changes {
     /// The fanotify group and the root directory.
     source: Option<(File, File)>,
     volumes: Mutex<Vec<Volume>>,
+    /// Ends the delay of the thread that collects events.
+    collected: Condvar,
 }
 
 /// A writable volume. It may have been unmounted since.
@@ -69,13 +71,14 @@ impl Changes {
         let (group, root) = (File::from(sys::fanotify_group()?), File::open("/")?);
         let events = WRITES | ENTRY_CHANGES | libc::FAN_ATTRIB | libc::FAN_ONDIR;
         sys::fanotify_mark(&group, libc::FAN_MARK_FILESYSTEM, events, "/")?;
-        let changes = Arc::new(Self { journal: Mutex::default(), source: Some((group, root)), volumes: Mutex::default() });
+        let changes = Arc::new(Self { source: Some((group, root)), ..Self::default() });
         changes.journal.lock().record(batch_id(), [], true);
         let own = Arc::clone(&changes);
         std::thread::Builder::new().spawn(move || {
             while let Some((group, _)) = &own.source {
                 wait_for(&mut [PollFd::new(group, PollFlags::IN)], None);
-                std::thread::sleep(COLLECT_DELAY);
+                let has_events = |_: &mut Journal| rustix::io::ioctl_fionread(group).is_ok_and(|bytes| bytes > 0);
+                own.collected.wait_while_for(&mut own.journal.lock(), has_events, COLLECT_DELAY);
                 own.collect();
             }
         })?;
@@ -135,6 +138,9 @@ impl Changes {
             sys::fanotify_mark(group, flags, WRITES, path).unwrap_or_default();
         }
         self.collect();
+
+        // Otherwise each child would have a timer, and so could not wait for its first use.
+        self.collected.notify_one();
     }
 
     /// Moves the kernel's events to the journal.

@@ -121,7 +121,10 @@ impl KvmEngine {
             self.make_room(stored.head().ram_data_bytes() + RESERVE_BYTES);
             vm::image::load(host, stored).map_err(|error| load_error(error, &stored.digest(), self.node))
         };
-        opened.map_err(|error| self.saved.damaged(stored, error))
+        let image = opened.map_err(|error| self.saved.damaged(stored, error))?;
+
+        self.code.keep(&self.pool, &image, stored.tenant(), stored.digest());
+        Ok(image)
     }
 
     /// Returns the extents to prefetch. A snapshot has no recorded working set, so it uses that of its template.

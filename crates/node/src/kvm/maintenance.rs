@@ -8,6 +8,7 @@ use parking_lot::{Condvar, Mutex};
 use store::migrate::Migration;
 use store::{Effort, Scrubbed, Store};
 
+use super::code_files::CodeFiles;
 use super::table::Cache;
 use crate::engine::RESERVE_BYTES;
 use crate::engine::{EngineError, ErrorKind};
@@ -53,6 +54,7 @@ impl Maintenance {
     pub(super) fn start(
         cache: &Arc<Cache>,
         migration: &Arc<Migration>,
+        code: CodeFiles,
         settings: StorageSettings,
     ) -> Result<Self, EngineError> {
         let failed = |error: std::io::Error| EngineError {
@@ -63,7 +65,7 @@ impl Maintenance {
         let thread = |name: &str| std::thread::Builder::new().name(name.to_owned());
         let maintenance = Self { stop: Arc::default(), images: Mutex::default() };
         let (stop, store, migration) = (Arc::clone(&maintenance.stop), Arc::clone(&cache.store), Arc::clone(migration));
-        thread("store").spawn(move || maintain_store(&stop, &store, &migration)).map_err(failed)?;
+        thread("store").spawn(move || maintain_store(&stop, &store, &migration, &code)).map_err(failed)?;
         let (stop, store) = (Arc::clone(&maintenance.stop), Arc::clone(&cache.store));
         thread("scrub").spawn(move || scrub_store(&stop, &store, settings.scrub_interval)).map_err(failed)?;
         let (stop, cache) = (Arc::clone(&maintenance.stop), Arc::clone(cache));
@@ -105,11 +107,19 @@ fn close_idle_images(stop: &Stop, cache: &Cache, timeouts: IdleTimeouts) {
     }
 }
 
-fn maintain_store(stop: &Stop, store: &Store, migration: &Migration) {
+fn maintain_store(stop: &Stop, store: &Store, migration: &Migration, code: &CodeFiles) {
     let (mut migrate_at, mut make_room_at, mut collect_at) =
         (Instant::now(), Instant::now(), Instant::now() + COLLECT_INTERVAL);
     let (mut migration_error, mut collection_error) = (None, None);
+    let mut pruning_error = None;
     loop {
+        // This comes first, since that cache is the cheapest way to make room.
+        if let Err(error) = code.prune()
+            && pruning_error.replace(error.kind()) != Some(error.kind())
+        {
+            tracing::warn!(%error, "cannot remove files of translated code");
+        }
+
         if Instant::now() >= migrate_at {
             let error = migration.finish(&|| !*stop.is_set.lock()).err();
             migrate_at = Instant::now() + if error.is_some() { COLLECT_INTERVAL } else { CHECK_INTERVAL };

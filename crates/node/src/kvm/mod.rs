@@ -2,6 +2,7 @@
 
 mod ancestors;
 mod build;
+mod code_files;
 mod denial;
 mod errors;
 mod exits;
@@ -51,6 +52,7 @@ use super::quic::Credentials;
 use super::storage::{IdleTimeouts, StorageSettings};
 use crate::engine::RESERVE_BYTES;
 use crate::engine::named::{SavedImages, reserve_bytes};
+use code_files::CodeFiles;
 pub use denial::Denial;
 use errors::{pool_error, startup_error, unknown_machine, wrong_proof};
 pub use groups::remove_groups;
@@ -115,7 +117,8 @@ pub fn open(
     let peers = Arc::new(PeerOrigin::new(pager.handle()));
     saved.store.add_origin(Arc::clone(&peers) as _);
     let cache = Arc::new(Cache { state: Arc::clone(&state), store: Arc::clone(&saved.store), pager: pager.handle() });
-    let maintenance = Maintenance::start(&cache, &saved.migration, *storage)?;
+    let code = CodeFiles::new(data, Arc::clone(&saved.store));
+    let maintenance = Maintenance::start(&cache, &saved.migration, code.clone(), *storage)?;
     let hasher = network.listen.map(|_| Hasher::start()).transpose()?;
     let spare_taps_max = crate::cores::scale(links::SPARE_TAPS_MAX);
     let network = network.guests.as_ref().map(|guests| GuestNetwork::open(guests, spare_taps_max)).transpose()?.map(Arc::new);
@@ -125,7 +128,7 @@ pub fn open(
     let parking = Parking::start(&pool, preparation.park_after).map_err(no_thread)?;
     state.lock().spares = Arc::clone(&spares);
     let engine =
-        KvmEngine { node, pool, disks, saved, peers, state, pager, cache, maintenance, spares, parking, hasher, network };
+        KvmEngine { node, pool, disks, saved, peers, state, pager, cache, code, maintenance, spares, parking, hasher, network };
     Ok((Arc::new(engine), offers))
 }
 
@@ -138,6 +141,7 @@ struct KvmEngine {
     state: Arc<Mutex<State>>,
     pager: Pager,
     cache: Arc<Cache>,
+    code: CodeFiles,
     maintenance: Maintenance,
     spares: Arc<Spares>,
     parking: Arc<Parking>,
@@ -514,7 +518,13 @@ impl Machines for KvmEngine {
     }
 
     fn page_out(&self, machine: MachineId, cause: PageOutCause) -> Result<u64, EngineError> {
-        let Form::Awake(jailed) = self.running(machine)?.machine.form() else { return Ok(0) };
+        let machine = self.running(machine)?.machine;
+        let Form::Awake(jailed) = machine.form() else { return Ok(0) };
+
+        // Parking frees more, and is impossible after a page-out.
+        if self.parking.may_still_park(&machine, cause) && jailed.may_be_parked() {
+            return Ok(0);
+        }
         jailed.page_out(cause).map_err(pool_error)
     }
 

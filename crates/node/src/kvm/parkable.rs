@@ -125,13 +125,9 @@ impl Parkable {
     }
 
     fn continue_from(&self, pool: &Pool, parked: &Parked) -> Result<Jailed, EngineError> {
-        let jailed = pool.wake(parked).map_err(pool_error)?;
-        crate::metrics::woken();
-
         let limits = self.state.lock().limits;
-        if let Some(Err(error)) = limits.map(|limits| jailed.limit_rates(limits)) {
-            tracing::error!(machine = %self.forked_as, %error, "cannot apply the rate limits of a machine that has woken");
-        }
+        let jailed = pool.wake(parked, limits).map_err(pool_error)?;
+        crate::metrics::woken();
         Ok(jailed)
     }
 

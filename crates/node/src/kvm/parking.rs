@@ -9,9 +9,10 @@ use std::time::{Duration, Instant};
 use agent::protocol::PORT;
 use parking_lot::{Condvar, Mutex};
 use rustix::event::epoll::{self, EventData, EventFlags};
+use rustix::io::Errno;
 use rustix::time::Timespec;
 use vm::Pool;
-use vm::pool::{Jailed, Parked};
+use vm::pool::{Jailed, PageOutCause, Parked};
 
 use super::parkable::{Form, Parkable};
 use crate::engine::{EngineError, ErrorKind};
@@ -23,10 +24,13 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const CROWD: usize = 128;
 /// While more machines than this wait to be parked, each request parks one before it wakes another.
 const BACKLOG_MAX: usize = 16;
-/// Time after which an unused machine is parked while a request waits for memory.
+/// Time after which an unused machine is parked while a request waits for memory, or the node has none left.
 const URGENT_DELAY: Duration = Duration::from_millis(300);
 /// A machine's time until it is parked doubles whenever that was in vain, this many times.
 const DOUBLINGS_MAX: u32 = 4;
+/// A small machine that still has its worker this long after its last use may be paged out instead: usually, and in a shortage.
+const PATIENCE: Duration = Duration::from_secs(20);
+const URGENT_PATIENCE: Duration = Duration::from_secs(3);
 /// Parking and waking a machine is not worth its CPU time for less than this.
 const PARKED_MIN: Duration = Duration::from_secs(10);
 /// A machine wakes this long before its next timer, and earlier by [`WAKE_TIME`] for each machine that is due before it.
@@ -128,6 +132,16 @@ impl Parking {
     /// Whether machines may be without a worker.
     pub(super) fn is_enabled(&self) -> bool {
         self.delay.is_some()
+    }
+
+    /// Whether a machine has not been unused for long enough to know that it will keep its worker.
+    pub(super) fn may_still_park(&self, machine: &Parkable, cause: PageOutCause) -> bool {
+        let patience = match cause {
+            PageOutCause::Idle => PATIENCE,
+            PageOutCause::Shortage => URGENT_PATIENCE,
+            PageOutCause::Request => Duration::ZERO,
+        };
+        self.is_enabled() && machine.awake_and_unused_since().is_some_and(|used| used.elapsed() < patience)
     }
 
     /// Adds a machine that has a worker.
@@ -249,7 +263,7 @@ impl Parking {
     /// Returns the machines that are due, and records the attempt.
     fn take_unused(&self) -> Vec<Arc<Parkable>> {
         let mut room = self.room.lock();
-        let is_urgent = std::mem::take(&mut room.was_missed) || room.waiting > 0;
+        let is_urgent = std::mem::take(&mut room.was_missed) || room.waiting > 0 || room.free_bytes == 0;
         drop(room);
 
         let now = Instant::now();
@@ -324,8 +338,11 @@ impl Parking {
     fn wake_due(&self) {
         let mut events = Vec::with_capacity(64);
         let timeout = Timespec::try_from(CHECK_INTERVAL).ok();
-        // After an interruption there are no events.
-        let _ = epoll::wait(&self.links, rustix::buffer::spare_capacity(&mut events), timeout.as_ref());
+        let waited = epoll::wait(&self.links, rustix::buffer::spare_capacity(&mut events), timeout.as_ref());
+        if let Some(error) = waited.err().filter(|error| *error != Errno::INTR) {
+            tracing::error!(%error, "cannot wait for the packets of parked machines");
+            std::thread::sleep(CHECK_INTERVAL);
+        }
 
         let table = self.table.lock();
         let with_packets = events.iter().map(|event| ({ event.data }).u64());

@@ -63,6 +63,9 @@ impl Store for KvmEngine {
             }
         };
         stored.save_as(name)?;
+        if let Some(image) = &known.open {
+            self.code.keep(&self.pool, image, &known.tenant, stored.digest());
+        }
         if let Some(known) = self.lock().images.get_mut(&image) {
             known.stored.get_or_insert_with(|| stored.reopen());
         }
@@ -88,6 +91,7 @@ impl Store for KvmEngine {
             None => vm::image::load(self.pool.host(), &stored.reopen())
                 .map_err(|error| self.saved.damaged(&stored, load_error(error, &stored.digest(), self.node)))?,
         };
+        self.code.keep(&self.pool, &loaded, &tenant, stored.digest());
         if let Some(known) = self.lock().images.get_mut(&image) {
             known.open.get_or_insert(loaded);
             known.used = Instant::now();

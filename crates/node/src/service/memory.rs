@@ -32,6 +32,9 @@ const INTERVAL_MAX: Duration = Duration::from_secs(1);
 const IDLE_FACTOR: u32 = 10;
 /// Maximum time for which machines are paged out between two measurements.
 const PAGE_OUT_ROUND: Duration = Duration::from_millis(250);
+/// Time for which small machines may exceed the limit while the node parks or pages them out, as long as the host has memory.
+const PARKING_TIME: Duration = Duration::from_secs(10);
+const SMALL_BYTES_MAX: u64 = 16 << 20;
 /// A step that frees fewer bytes than this has reached the end of a machine's private memory.
 const PAGE_OUT_PART_MIN: u64 = 1 << 20;
 /// Idle time after which placement no longer counts the memory that a machine uses beyond its claim.
@@ -57,6 +60,7 @@ pub(super) struct Accounts {
     /// Bytes that the cluster state has reserved on this node for tasks and images.
     placed_bytes: u64,
     was_over_limit: bool,
+    over_limit_since: Option<Instant>,
     load: Load,
     /// Bytes that are reserved for each machine that is moving here.
     pub(super) arrivals: Vec<Weak<u64>>,
@@ -140,6 +144,17 @@ impl Accounts {
         ids.iter().filter_map(|id| self.machines.get(id)).map(|machine| machine.bytes).sum()
     }
 
+    fn small_machines(&self) -> impl Iterator<Item = MachineId> {
+        self.machines.iter().filter(|(_, machine)| machine.bytes <= SMALL_BYTES_MAX).map(|(id, _)| *id)
+    }
+
+    /// Returns for how long the measurements have been above the limit, if the latest is.
+    fn time_over_limit(&mut self) -> Option<Duration> {
+        let is_over = self.limit_bytes.is_some_and(|limit| self.machine_bytes + self.image_bytes > limit);
+        self.over_limit_since = is_over.then(|| self.over_limit_since.unwrap_or_else(Instant::now));
+        self.over_limit_since.map(|since| since.elapsed())
+    }
+
     /// Selects the machines to kill in order to free `excess_bytes`. Machines that exceed their reserved memory the most come
     /// first. Parked ones free too little.
     fn victims(&self, mut excess_bytes: u64, spared: &HashSet<MachineId>) -> Vec<(MachineId, Measured)> {
@@ -209,11 +224,18 @@ impl Machines {
         self.drop_idle_caches();
         self.release_images(0);
         let has_paged_out = self.page_out(0, PAGE_OUT_ROUND);
-        let is_paging_out = has_paged_out && vm::host::available_memory().ok().is_none_or(|bytes| bytes > RESERVE_BYTES);
+        let host_has_memory = || vm::host::available_memory().ok().is_none_or(|bytes| bytes > RESERVE_BYTES);
+        let is_paging_out = has_paged_out && host_has_memory();
         let MemoryUse { used_bytes, limit_bytes } = self.memory_use();
         let Some(limit_bytes) = limit_bytes else { return if is_paging_out { idle } else { INTERVAL_MAX.max(idle) } };
         // Machines may exceed the limit by the memory that is about to be paged out, as long as the host has memory.
-        let spared = if is_paging_out { self.activity.lock().pageable(Duration::ZERO, Instant::now()) } else { HashSet::new() };
+        let mut spared =
+            if is_paging_out { self.activity.lock().pageable(Duration::ZERO, Instant::now()) } else { HashSet::new() };
+        let time_over_limit = self.accounts().time_over_limit();
+        if time_over_limit.is_some_and(|time| time < PARKING_TIME) && self.engine.parks() && host_has_memory() {
+            spared.extend(self.accounts().small_machines());
+        }
+
         let allowed_bytes = limit_bytes.saturating_add(self.accounts().bytes_of(&spared));
         let excess_bytes = if used_bytes > allowed_bytes { self.lasting_bytes().saturating_sub(allowed_bytes) } else { 0 };
         let was_over_limit = std::mem::replace(&mut self.accounts().was_over_limit, excess_bytes > 0);

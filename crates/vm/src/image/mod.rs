@@ -7,6 +7,7 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::Mutex;
@@ -100,6 +101,8 @@ pub struct Image {
     assembly: Option<Arc<Assembly>>,
     /// Set if children start from another image and a patch. The regions have the same content, for all other uses.
     patch: Option<(Arc<Self>, Patch)>,
+    /// The file that keeps the translated code of its children.
+    pub(crate) code_path: OnceLock<PathBuf>,
     dependents: Dependents,
 }
 
@@ -170,6 +173,7 @@ impl Image {
             is_opened: false,
             assembly: None,
             patch: None,
+            code_path: OnceLock::new(),
             dependents: Dependents::default(),
         }
     }

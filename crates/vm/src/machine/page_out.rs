@@ -11,6 +11,7 @@ use types::{EXTENT_PAGES, PAGE_SIZE};
 
 use super::freeze::{FreezeError, Pause, step};
 use super::{Backing, Machine};
+use crate::cpu::Vcpu;
 use crate::host::Host;
 use crate::sys::copier::{self, CopyJob};
 use crate::sys::pagemap::scan_private;
@@ -65,6 +66,13 @@ impl Machine {
                 self.move_to_file(region, pages, file, region_offset)?;
             }
             region_offset += self.memory.slots()[region].1.len() as u64;
+        }
+
+        // The node is short of memory, and cannot wait for the CPUs to find out that they are idle.
+        for vcpu in self.frame.core.vcpus.iter().filter(|_| freed_pages > 0) {
+            if let Vcpu::Soft(vcpu) = &mut *vcpu.lock() {
+                vcpu.cpu().request_release_of_code();
+            }
         }
         Ok(freed_pages)
     }

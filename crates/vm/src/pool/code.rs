@@ -11,6 +11,7 @@
 use std::fs::File;
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -21,7 +22,7 @@ use x86::SHARED_CODE_FILE_LEN;
 use super::block_logs::{Log, READ_INTERVAL};
 use super::shared_blocks::{Blocks, Demand, NEW_BLOCKS_MIN, keep_present, pages_max};
 use super::worker::Worker;
-use super::{Inner, PoolError, spawn};
+use super::{Inner, PoolError, Settings, code_file, spawn};
 use crate::class::Devices;
 use crate::cpu::Backend;
 use crate::image::Image;
@@ -34,6 +35,8 @@ const IMAGES_MAX: usize = 16;
 const HOST_MEMORY_DIVISOR: u64 = 32;
 /// Maximum number of children of an image whose logs are read at the same time.
 const LOGS_MAX: usize = 16;
+/// Time for which restored code waits for the rest of its image to be read from the store, before it is replaced anyway.
+const FILL_TIME: Duration = Duration::from_secs(5);
 /// Time without new logs after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -73,6 +76,8 @@ struct Code {
     file: File,
     bytes: u64,
     blocks: Blocks,
+    /// When it was read from a [file](code_file), if it was. It then has no decoded blocks.
+    restored: Option<Instant>,
 }
 
 impl Entry {
@@ -146,6 +151,14 @@ impl State {
             let oldest = self.entries.iter().position(is_idle).or_else(|| self.entries.iter().position(is_alike));
             self.entries.remove(oldest.expect("there are several"));
         }
+    }
+
+    fn set_code(&mut self, inner: &Inner, image: &Arc<Image>, code: Arc<Code>) {
+        if self.entry(image.id()).is_none_or(|entry| entry.code.is_none()) {
+            self.make_room(true);
+        }
+        self.use_entry(image).code = Some(code);
+        self.limit_bytes(inner.host.memory_bytes() / HOST_MEMORY_DIVISOR);
     }
 
     /// Drops the least recently used code until the rest takes at most `bytes_max`.
@@ -280,6 +293,9 @@ pub(super) fn read_logs(inner: Arc<Inner>) {
 /// Reads an image's logs, and replaces its shared code if enough blocks are new. Returns whether the logs had many new blocks,
 /// and the code can take them.
 pub(super) fn update(inner: &Inner, image: &Arc<Image>) -> bool {
+    // The code may have been displaced. New code must not start from nothing, since it replaces the file.
+    restore(inner, image);
+
     let mut state = inner.code.state.lock();
     let is_reading = |state: &mut State| state.entry(image.id()).is_some_and(|entry| entry.is_reading);
     inner.code.changed.wait_while(&mut state, is_reading);
@@ -297,7 +313,10 @@ pub(super) fn update(inner: &Inner, image: &Arc<Image>) -> bool {
     let shared = old.as_ref().map_or(&no_blocks, |code| &code.blocks);
 
     let new_blocks = read_new_blocks(image, &logs, shared, &mut demand);
-    let may_replace = demand.may_replace(shared, Instant::now());
+    // New code would lack the pages that have not been read from the store yet.
+    let restored = old.as_ref().and_then(|code| code.restored);
+    let would_shrink = restored.is_some_and(|time| time.elapsed() < FILL_TIME) && image.unsettled().is_some();
+    let may_replace = demand.may_replace(shared, Instant::now()) && !would_shrink;
     let has_new_code = may_replace && new_blocks.as_ref().is_ok_and(|count| *count >= NEW_BLOCKS_MIN);
     let made = new_blocks.and_then(|_| {
         let is_due = may_replace && demand.is_worth_decoding(shared);
@@ -328,15 +347,60 @@ pub(super) fn update(inner: &Inner, image: &Arc<Image>) -> bool {
         }
     };
 
-    if entry.code.is_none() {
-        state.make_room(true);
-    }
-    state.use_entry(image).code = Some(Arc::new(code));
-    state.limit_bytes(inner.host.memory_bytes() / HOST_MEMORY_DIVISOR);
+    let code = Arc::new(code);
+    state.set_code(inner, image, Arc::clone(&code));
     drop(state);
 
     replace_prepared(inner, image);
+    if let Some(path) = image.code_path.get().filter(|_| image.unsettled().is_none()).cloned() {
+        // Jobs wait for this function.
+        let settings = inner.settings.clone();
+        let saving = std::thread::Builder::new().name("code-file".into()).spawn(move || save(&settings, &path, &code));
+        if let Err(error) = saving {
+            tracing::warn!(%error, "cannot start a thread to save translated code");
+        }
+    }
     has_new_code
+}
+
+/// See [`Pool::keep_code`](super::Pool::keep_code).
+pub(super) fn keep_in_file(inner: &Arc<Inner>, image: &Arc<Image>, path: PathBuf) {
+    if !has_shared_code(inner, image) || image.code_path.set(path.clone()).is_err() {
+        return;
+    }
+
+    let dependent: Weak<Inner> = Arc::downgrade(inner);
+    image.notify_on_drop(dependent);
+    match own_code(inner, image) {
+        Some(code) => save(&inner.settings, &path, &code),
+        None => restore(inner, image),
+    }
+}
+
+fn own_code(inner: &Inner, image: &Image) -> Option<Arc<Code>> {
+    inner.code.state.lock().entry(image.id())?.code.clone()
+}
+
+/// Gives an image that has no code that of its file.
+fn restore(inner: &Inner, image: &Arc<Image>) {
+    let Some(path) = image.code_path.get().filter(|_| own_code(inner, image).is_none()) else { return };
+
+    let restored = code_file::read(&inner.settings, path).and_then(|found| {
+        let Some((file, blocks)) = found else { return Ok(None) };
+        let bytes = memfd::stored_bytes(&file)?;
+        Ok(Some(Code { file, bytes, blocks: Blocks::new(blocks), restored: Some(Instant::now()) }))
+    });
+    match restored {
+        Ok(Some(code)) => inner.code.state.lock().set_code(inner, image, Arc::new(code)),
+        Ok(None) => {}
+        Err(error) => tracing::warn!(path = %path.display(), %error, "cannot read translated code; it is translated again"),
+    }
+}
+
+fn save(settings: &Settings, path: &Path, code: &Code) {
+    if let Err(error) = code_file::write(settings, path, &code.file, code.blocks.in_order()) {
+        tracing::warn!(path = %path.display(), %error, "cannot save translated code; forks after a restart will be slower");
+    }
 }
 
 /// Adds the new entries of logs to `demand`. Returns the number of blocks that were not known.
@@ -366,7 +430,7 @@ fn decode(inner: &Inner, image: &Image, blocks: Blocks) -> Result<Code, PoolErro
     done?;
     memfd::seal_for_mapping(&file).map_err(step("sealing decoded code"))?;
     let bytes = memfd::stored_bytes(&file).map_err(step("measuring decoded code"))?;
-    Ok(Code { file, bytes, blocks })
+    Ok(Code { file, bytes, blocks, restored: None })
 }
 
 /// Kills the workers that were prepared with an image's old code. The pool prepares new ones.

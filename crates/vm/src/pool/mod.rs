@@ -11,6 +11,7 @@
 
 mod block_logs;
 mod code;
+mod code_file;
 mod driver;
 mod forecast;
 mod fork;
@@ -394,6 +395,12 @@ impl Pool {
     /// Returns whether they have reached much new code since the last time. A failure is only logged.
     pub fn share_code(&self, image: &Arc<Image>) -> bool {
         code::update(&self.inner, image)
+    }
+
+    /// Keeps the translated code of `image` in a file from now on. If the image has no code yet, it gets that of the file. Only
+    /// this program may be able to write to the file's directory. A failure is only logged.
+    pub fn keep_code(&self, image: &Arc<Image>, path: PathBuf) {
+        code::keep_in_file(&self.inner, image, path);
     }
 
     /// Boots a first parent (a machine that is not forked) that runs the probe guest.

@@ -20,7 +20,7 @@ use types::{MachineId, PAGE_SIZE};
 use super::last_image::Turn;
 use super::machine::Jailed;
 use super::seats::{self, Prepared};
-use super::{Inner, Pool, PoolError, code, keeper};
+use super::{Inner, Pool, PoolError, RateLimits, code, keeper};
 use crate::device::virtio::net::flows::Flow;
 use crate::disk::Drives;
 use crate::image::Image;
@@ -170,17 +170,17 @@ impl Jailed {
 }
 
 impl Pool {
-    /// Continues a parked machine in a new worker. Its clocks include the time for which it was parked. After a success, `parked`
+    /// Continues a parked machine in a new worker, under its rate limits. Its clocks include the time for which it was parked. After a success, `parked`
     /// must be dropped.
     ///
     /// # Errors
     /// If no worker can take the machine. It then stays parked.
-    pub fn wake(&self, parked: &Parked) -> Result<Jailed, PoolError> {
+    pub fn wake(&self, parked: &Parked, limits: Option<RateLimits>) -> Result<Jailed, PoolError> {
         let base = parked.image.patch_base();
         let mut demand = keeper::Demand::of_children(&self.inner, base, 1);
         if let Some(prepared) = demand.take_prepared() {
             // The worker may have been dying when it was taken.
-            match wake_in(&self.inner, parked, prepared) {
+            match wake_in(&self.inner, parked, limits, prepared) {
                 Ok(jailed) => return Ok(jailed),
                 Err(_) => demand = keeper::Demand::of(&self.inner, parked.image.class()),
             }
@@ -188,11 +188,11 @@ impl Pool {
 
         let (worker, _) = demand.take()?;
         let prepared = seats::prepare(&self.inner, Arc::clone(&worker), base).inspect_err(|_| worker.kill())?;
-        wake_in(&self.inner, parked, prepared)
+        wake_in(&self.inner, parked, limits, prepared)
     }
 }
 
-fn wake_in(inner: &Arc<Inner>, parked: &Parked, prepared: Prepared) -> Result<Jailed, PoolError> {
+fn wake_in(inner: &Arc<Inner>, parked: &Parked, limits: Option<RateLimits>, prepared: Prepared) -> Result<Jailed, PoolError> {
     let Prepared { worker, latch, log } = prepared;
     let failed = |step| move |source| PoolError::Step { step, source };
 
@@ -201,6 +201,9 @@ fn wake_in(inner: &Arc<Inner>, parked: &Parked, prepared: Prepared) -> Result<Ja
     jailed.carried_bytes = parked.carried_bytes;
     if parked.limit_bytes < jailed.class().memory().bytes() {
         jailed.last.limit_memory(0)?;
+    }
+    if let Some(limits) = limits {
+        jailed.limit_rates(limits)?;
     }
 
     let patch = parked.patch.to_file().map_err(failed("unpacking the machine's patch"))?;

@@ -126,10 +126,14 @@ impl Demand {
 }
 
 impl Blocks {
-    fn new(in_order: Vec<LoggedBlock>) -> Self {
+    pub(super) fn new(in_order: Vec<LoggedBlock>) -> Self {
         let mut sorted = in_order.clone();
         sorted.sort_unstable();
         Self { in_order, sorted, ..Self::default() }
+    }
+
+    pub(super) fn in_order(&self) -> &[LoggedBlock] {
+        &self.in_order
     }
 
     /// Returns a request to decode the blocks.

@@ -31,7 +31,8 @@ pub(crate) fn use_shared_code(cpu: &mut Cpu, memfd: &File) -> io::Result<()> {
     if !is_sealed || memfd.metadata()?.len() != SHARED_CODE_FILE_LEN as u64 {
         return Err(io::Error::other("shared code must be a sealed memfd"));
     }
-    // SAFETY: the seals keep the file as it is. The node sends only what a worker without a guest has written (`pool::code`).
+    // SAFETY: the seals keep the file as it is. The node sends only what a worker without a guest has written (`pool::code`),
+    // or a checked copy of that from this same program (`pool::code_file`).
     unsafe { cpu.use_shared_code(memfd) }.map(drop)
 }
 

@@ -123,7 +123,7 @@ impl Run {
         jailed.wait_for_rebase();
         if let Some(parked) = jailed.park(Instant::now()).unwrap() {
             let id = jailed.id();
-            *jailed = self.pool.wake(&parked).unwrap();
+            *jailed = self.pool.wake(&parked, None).unwrap();
             assert_eq!(crate::workers::who(jailed), id);
             self.tally.parks += 1;
         }

@@ -21,6 +21,8 @@ pub(super) struct Idleness {
     halted: Duration,
     /// Number of releases since the CPU was last busy.
     releases: u32,
+    /// Whether the code is to be freed at the next halt, however little it is.
+    pub(super) is_release_requested: bool,
 }
 
 impl Idleness {

@@ -411,6 +411,11 @@ impl Cpu {
         None
     }
 
+    /// Makes the CPU free its private code at its next halt.
+    pub fn request_release_of_code(&mut self) {
+        self.idleness.is_release_requested = true;
+    }
+
     /// Sleeps in HLT until an attention bit is set or a timer is due.
     fn wait(&mut self) {
         let now = Tsc(self.tsc());
@@ -418,6 +423,10 @@ impl Cpu {
         let rate = self.socket.board().rate();
         // Cap the timeout to avoid overflow.
         let mut timeout = rate.until(now, deadline).min(Duration::from_secs(3600));
+
+        if std::mem::take(&mut self.idleness.is_release_requested) {
+            return self.release_code();
+        }
 
         self.idleness.note_progress(self.executed);
         let has_much_code = self.has_much_code();

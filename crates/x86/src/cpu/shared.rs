@@ -22,8 +22,8 @@ use crate::cpuid::Model;
 use crate::instructions::{LONGEST, lines_of};
 use crate::layout::Mode;
 use crate::sys::code::{Arena, At};
-use crate::sys::shared::{self, BlockLog, INDEX_WORDS_MAX, SharedCode, Writer};
-use crate::translator::PAGE_LEN;
+use crate::sys::shared::{BlockLog, INDEX_WORDS_MAX, SharedCode, Writer};
+use crate::translator::{PAGE_LEN, Target};
 
 /// An entry of a [`BlockLog`]: the address of a block, its kind, and the first 20 bits of its code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -68,8 +68,14 @@ impl LoggedBlock {
         self.0 & Self::ADDRESS
     }
 
+    /// Whether the block is to be translated, and not only decoded.
+    #[must_use]
+    pub fn is_translated(self) -> bool {
+        self.0 & Self::TRANSLATED != 0
+    }
+
     pub(crate) fn kind(self) -> BlockKind {
-        if self.0 & Self::TRANSLATED == 0 {
+        if !self.is_translated() {
             return BlockKind::Decoded;
         }
 
@@ -204,9 +210,11 @@ impl Cpu {
         writer.finish(self.shared_code_key(), &index, &ops, &unit_index)
     }
 
-    /// Identifies everything that shared code depends on, apart from the guest's memory.
+    /// Identifies everything that shared code depends on, apart from the guest's memory, the program and the process.
     pub(crate) fn shared_code_key(&self) -> u64 {
-        *shared::KEY ^ (self.model as u64) << 1 ^ u64::from(self.memory.code().is_multiprocessor())
+        let Target { model, is_multiprocessor, has_bmi2 } =
+            Target::on_this_host(self.model, self.memory.code().is_multiprocessor());
+        (model as u64) << 2 | u64::from(has_bmi2) << 1 | u64::from(is_multiprocessor)
     }
 
     /// Makes the CPU use decoded blocks from `code` wherever its memory has the same instructions.

@@ -22,8 +22,8 @@ use crate::cpu::page_index::PageIndex;
 use crate::layout::{PRIVATE_CODE_LEN, Position, SHARED_CODE_LEN};
 use crate::translator::Unit;
 
-/// The key, and the lengths of the four parts.
-const HEADER_WORDS: usize = 5;
+/// The key of the writing process, that of its CPU, and the lengths of the four parts.
+const HEADER_WORDS: usize = 6;
 const INDEX_LEN: usize = 4 << 20;
 /// Maximum lengths of the indexes in words.
 pub(crate) const INDEX_WORDS_MAX: usize = INDEX_LEN / 8 - HEADER_WORDS;
@@ -74,7 +74,7 @@ impl<'a> Writer<'a> {
             index.len() <= INDEX_WORDS_MAX && unit_index.len() <= UNIT_INDEX_WORDS_MAX,
             "indexes are limited while they are built"
         );
-        let header = [key, index.len() as u64, ops.len() as u64, unit_index.len() as u64, self.units_len as u64];
+        let header = [*KEY, key, index.len() as u64, ops.len() as u64, unit_index.len() as u64, self.units_len as u64];
 
         self.write_words(0, &header)?;
         self.write_words(8 * HEADER_WORDS, index)?;
@@ -93,28 +93,74 @@ impl<'a> Writer<'a> {
     }
 }
 
+/// Returns the translated units of a file of shared code. Unlike its operations, they are valid in every process of this program.
+///
+/// # Errors
+/// If the file cannot be read, or its header is invalid.
+pub fn export_units(file: &File) -> io::Result<Vec<u8>> {
+    let mut header = [[0; 8]; HEADER_WORDS];
+    file.read_exact_at(header.as_flattened_mut(), 0)?;
+    let [_, key, _, _, unit_index_words, units_len] = header;
+
+    let header = [[0; 8], key, [0; 8], [0; 8], unit_index_words, units_len];
+    let mut bytes = header.as_flattened().to_vec();
+    for (offset, len) in parts_of_units(&header)? {
+        let start = bytes.len();
+        bytes.resize(start + len, 0);
+        file.read_exact_at(&mut bytes[start..], offset as u64)?;
+    }
+    Ok(bytes)
+}
+
+/// Writes the result of [`export_units`] to a new file of [`SHARED_CODE_FILE_LEN`] bytes. It has no decoded blocks.
+///
+/// # Errors
+/// If the file cannot be written, or the bytes have the wrong length.
+pub fn import_units(bytes: &[u8], file: &File) -> io::Result<()> {
+    let header: &[_; HEADER_WORDS] = bytes.as_chunks().0.first_chunk().ok_or(io::ErrorKind::UnexpectedEof)?;
+    file.write_all_at(header.as_flattened(), 0)?;
+
+    let mut rest = &bytes[8 * HEADER_WORDS..];
+    for (offset, len) in parts_of_units(header)? {
+        let part = rest.split_off(..len).ok_or(io::ErrorKind::UnexpectedEof)?;
+        file.write_all_at(part, offset as u64)?;
+    }
+    Ok(())
+}
+
+/// Returns the offset and length of the units' index, and of their code.
+fn parts_of_units(header: &[[u8; 8]; HEADER_WORDS]) -> io::Result<[(usize, usize); 2]> {
+    let [.., index_words, len] = header.map(|word| u64::from_le_bytes(word) as usize);
+    if index_words > UNIT_INDEX_WORDS_MAX || len > SHARED_CODE_LEN {
+        return Err(io::Error::other("the header of shared code is invalid"));
+    }
+    Ok([(UNIT_INDEX_AT, 8 * index_words), (UNITS_AT, len)])
+}
+
 impl Cpu {
     /// Makes the CPU use a file of shared code wherever its memory has the same instructions. Returns `false` if the file was
-    /// written for another kind of CPU, or by a process that is not related to this one by forks after [`prepare`](crate::prepare).
+    /// written for another kind of CPU, or has the operations of a process that is not related to this one by forks after
+    /// [`prepare`](crate::prepare).
     ///
     /// # Errors
     /// If the file cannot be mapped.
     ///
     /// # Safety
-    /// The file was written by [`Cpu::write_shared_code`], and never changes again.
+    /// The file was written by [`Cpu::write_shared_code`] or [`import_units`], in this program, and never changes again.
     pub unsafe fn use_shared_code(&mut self, file: &File) -> io::Result<bool> {
         // SAFETY: the caller guarantees that the file does not change.
         let map = MmapRaw::from(unsafe { MmapOptions::new().len(UNITS_AT).no_reserve_swap().map_copy(file) }?);
         map.advise(Advice::DontFork)?;
         // SAFETY: the mapping is aligned, and longer than the header.
-        let [key, lengths @ ..] = unsafe { map.as_ptr().cast::<[u64; HEADER_WORDS]>().read() };
+        let [process_key, key, lengths @ ..] = unsafe { map.as_ptr().cast::<[u64; HEADER_WORDS]>().read() };
         let [index_words, ops, unit_index_words, units_len] = lengths.map(|length| length as usize);
 
         let fits = index_words <= INDEX_WORDS_MAX
             && unit_index_words <= UNIT_INDEX_WORDS_MAX
             && ops <= OPS
             && units_len <= SHARED_CODE_LEN;
-        if key != self.shared_code_key() || !fits {
+        let has_foreign_operations = process_key != *KEY && index_words + ops > 0;
+        if key != self.shared_code_key() || has_foreign_operations || !fits {
             return Ok(false);
         }
 
