@@ -58,9 +58,14 @@ fn assert_write_fails(node: &Node, machine: &str, mib: u32) {
 }
 
 #[test]
-fn real_small_writes_stay_in_the_page_cache() {
+fn real_shell_and_small_writes_need_no_disk() {
     let node = node_with(BASE);
     let machine = &fork(&node, BASE, 1)[0];
+
+    let count_reads = "read -r count rest </sys/block/vda/stat; echo $count";
+    let counts = sh(&node, machine, &format!("{count_reads}; md5sum /bin/sh >/dev/null; {count_reads}"));
+    let (before, after) = counts.split_once('\n').unwrap();
+    assert_eq!(before, after);
 
     let count_writes = "awk '{ print $5 }' /sys/block/vda/stat";
     let counts = sh(&node, machine, &format!("sync; {count_writes}; echo x >>/etc/hosts; sleep 0.5; {count_writes}"));

@@ -22,6 +22,8 @@ use crate::sys;
 const HOOKS: &str = "/etc/farfork/fork.d";
 const SERVICES: &str = "/etc/farfork/services";
 const SEED_FILES: [&str; 2] = ["/var/lib/systemd/random-seed", "/var/lib/urandom/random-seed"];
+/// The part of the shell's file that a template keeps in its page cache. All of BusyBox fits.
+const SHELL_BYTES_MAX: u64 = 4 << 20;
 const INTERFACE: &str = "eth0";
 /// Time that each fork hook may run, in seconds.
 const HOOK_SECONDS: u32 = 60;
@@ -89,6 +91,11 @@ pub(super) fn warm_page_cache() {
         fs::read(path).unwrap_or_default();
     }
     hooks();
+
+    // Most first commands use the shell, and would each read another part of it from the disk. An image need not have one.
+    if let Ok(shell) = File::open("/bin/sh") {
+        io::copy(&mut io::Read::take(shell, SHELL_BYTES_MAX), &mut io::sink()).unwrap_or_default();
+    }
 }
 
 fn set_clock(unix_ns: u64) -> StepResult {
