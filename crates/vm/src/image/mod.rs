@@ -79,8 +79,8 @@ pub struct Image {
     parents: Vec<Digest>,
     /// IDs of the ancestor images on this node: the nearest few, and the oldest.
     ancestor_ids: Vec<ImageId>,
-    /// The ID of an earlier branch of the same machine whose memory this one shares.
-    predecessor: Option<ImageId>,
+    /// For a branch that was opened on top of an earlier branch of its machine: the first image in that chain.
+    series: Option<ImageId>,
     /// The working set of the nearest ancestor that has one.
     inherited_working_set: Vec<WorkingSetRun>,
     digest: DigestCell,
@@ -161,7 +161,7 @@ impl Image {
             depth,
             parents,
             ancestor_ids: parent.map(Self::ids_for_descendant).unwrap_or_default(),
-            predecessor: None,
+            series: None,
             inherited_working_set: parent.map(|parent| parent.likely_touches().to_vec()).unwrap_or_default(),
             digest: Arc::default(),
             provisional: OnceLock::new(),
@@ -212,17 +212,17 @@ impl Image {
     /// Records the image whose memory an opened image shares.
     pub(crate) fn with_base(self, base: Option<&Self>) -> Self {
         let Some(base) = base else { return self };
-        let (ancestor_ids, predecessor) = match base.digest() {
+        let (ancestor_ids, series) = match base.digest() {
             Some(digest) if self.parents.contains(&digest) => (base.ids_for_descendant(), None),
-            _ => (base.ancestor_ids.clone(), Some(base.id)),
+            _ => (base.ancestor_ids.clone(), Some(base.series())),
         };
-        Self { ancestor_ids, predecessor, inherited_working_set: base.likely_touches().to_vec(), ..self }
+        Self { ancestor_ids, series, inherited_working_set: base.likely_touches().to_vec(), ..self }
     }
 
     /// Returns the digests of the ancestors, nearest first, if the image was opened without sharing the memory of any other.
     #[must_use]
     pub fn unshared_ancestors(&self) -> &[Digest] {
-        let is_unshared = self.is_opened && self.ancestor_ids.is_empty() && self.predecessor.is_none();
+        let is_unshared = self.is_opened && self.ancestor_ids.is_empty() && self.series.is_none();
         if is_unshared { &self.parents } else { &[] }
     }
 
@@ -232,8 +232,9 @@ impl Image {
         self.ancestor_ids.last().copied()
     }
 
-    pub(crate) fn predecessor(&self) -> Option<ImageId> {
-        self.predecessor
+    /// Returns the ID of the first image in a series of branches from another node. Any other image is its own series.
+    pub(crate) fn series(&self) -> ImageId {
+        self.series.unwrap_or(self.id)
     }
 
     pub(crate) fn ancestor_ids(&self) -> &[ImageId] {

@@ -52,11 +52,17 @@ pub(super) struct Caches {
 struct State {
     /// The most recently used entry is last.
     entries: Vec<Entry>,
+    /// Number of entries that have been created.
+    created: u64,
     is_stopping: bool,
 }
 
 #[derive(Debug)]
 struct Entry {
+    /// Identifies the entry, also after a later branch has [taken it over](State::take_over).
+    number: u64,
+    /// The [series](Image::series) of the image.
+    series: ImageId,
     id: ImageId,
     image: Weak<Image>,
     code: Option<Arc<Code>>,
@@ -106,15 +112,32 @@ impl State {
         self.entries.iter_mut().find(|entry| entry.id == id)
     }
 
-    /// Returns an image's entry, which is created if necessary, and marks it as used.
+    fn numbered(&mut self, number: u64) -> Option<&mut Entry> {
+        self.entries.iter_mut().find(|entry| entry.number == number)
+    }
+
+    /// Returns an image's entry, and marks it as used. If necessary, it is taken over from an earlier branch, or created.
     fn use_entry(&mut self, image: &Arc<Image>) -> &mut Entry {
-        let entry = match self.entries.iter().position(|entry| entry.id == image.id()) {
-            Some(position) => self.entries.remove(position),
+        self.take_over(image.series(), image.id(), Arc::downgrade(image))
+    }
+
+    /// Gives an image the entry of the latest image of its series, up to itself. IDs grow with time, so no child gets code that
+    /// was made from later memory.
+    ///
+    /// That entry's code may be being decoded. In a fast series it always is, and without the entry each child would start
+    /// without code.
+    fn take_over(&mut self, series: ImageId, id: ImageId, image: Weak<Image>) -> &mut Entry {
+        let earlier = self.entries.iter().enumerate().filter(|(_, entry)| entry.series == series && entry.id <= id);
+        let entry = match earlier.max_by_key(|(_, entry)| entry.id) {
+            Some((position, _)) => Entry { id, image, ..self.entries.remove(position) },
             None => {
                 self.make_room(false);
+                self.created += 1;
                 Entry {
-                    id: image.id(),
-                    image: Arc::downgrade(image),
+                    number: self.created,
+                    series,
+                    id,
+                    image,
                     code: None,
                     demand: Demand::default(),
                     children: 0,
@@ -132,11 +155,6 @@ impl State {
     /// passes its entry on.
     fn learner(&mut self, image: &Arc<Image>) -> ImageId {
         let is_first = self.entry(image.id()).is_none();
-        if let Some(entry) = image.predecessor().filter(|_| is_first).and_then(|id| self.entry(id))
-            && !entry.is_reading
-        {
-            (entry.id, entry.image) = (image.id(), Arc::downgrade(image));
-        }
         self.use_entry(image);
         let oldest = image.ancestor_ids().last().copied();
         oldest.filter(|oldest| is_first && self.entry(*oldest).is_some()).unwrap_or(image.id())
@@ -195,7 +213,7 @@ impl Caches {
     }
 
     pub(super) fn stop(&self) {
-        *self.state.lock() = State { entries: Vec::new(), is_stopping: true };
+        *self.state.lock() = State { is_stopping: true, ..State::default() };
         self.changed.notify_all();
     }
 
@@ -302,6 +320,7 @@ pub(super) fn update(inner: &Inner, image: &Arc<Image>) -> bool {
 
     let old = state.use_code(image);
     let Some(entry) = state.entry(image.id()) else { return false };
+    let number = entry.number;
     let logs = entry.logs.clone();
     let mut demand = std::mem::take(&mut entry.demand);
     entry.is_reading = true;
@@ -332,7 +351,7 @@ pub(super) fn update(inner: &Inner, image: &Arc<Image>) -> bool {
     let mut state = inner.code.state.lock();
     inner.code.changed.notify_all();
     // The entry is gone if it was displaced, or if the zygote has exited.
-    let Some(entry) = state.entry(image.id()).filter(|entry| entry.is_reading) else { return false };
+    let Some(entry) = state.numbered(number) else { return false };
     entry.demand = demand;
     entry.is_reading = false;
     entry.logs.retain(|log| !ended.iter().any(|other| Arc::ptr_eq(log, other)));
@@ -347,11 +366,13 @@ pub(super) fn update(inner: &Inner, image: &Arc<Image>) -> bool {
         }
     };
 
+    // The entry may belong to a later branch by now.
+    let Some(owner) = entry.image.upgrade() else { return false };
     let code = Arc::new(code);
-    state.set_code(inner, image, Arc::clone(&code));
+    state.set_code(inner, &owner, Arc::clone(&code));
     drop(state);
 
-    replace_prepared(inner, image);
+    replace_prepared(inner, &owner);
     if let Some(path) = image.code_path.get().filter(|_| image.unsettled().is_none()).cloned() {
         // Jobs wait for this function.
         let settings = inner.settings.clone();
@@ -438,4 +459,27 @@ fn replace_prepared(inner: &Inner, image: &Arc<Image>) {
     let outdated = inner.lock().shelves.get_mut(&image.class()).map(|shelf| shelf.seats.take(image, u32::MAX));
     outdated.into_iter().flatten().for_each(|prepared| prepared.worker.kill());
     inner.changed.notify_all();
+}
+
+#[cfg(test)]
+mod tests {
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn only_later_branches_take_over_an_entry_and_also_while_its_code_is_being_decoded() {
+        let [first, second, third, unrelated] = [1, 2, 3, 4].map(|number| ImageId::from_uuid(Uuid::from_u128(number)));
+        let mut state = State::default();
+        let entry = state.take_over(first, first, Weak::new());
+        entry.children = 5;
+        entry.is_reading = true;
+        let number = entry.number;
+
+        let expected = [(first, second, 5), (first, first, 0), (first, third, 5), (unrelated, unrelated, 0)];
+        for (series, image, children) in expected {
+            assert_eq!(state.take_over(series, image, Weak::new()).children, children, "{image}");
+        }
+        assert_eq!(state.numbered(number).unwrap().id, third);
+    }
 }

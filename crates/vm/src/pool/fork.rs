@@ -200,7 +200,7 @@ fn send_fork(
     let shell_ns = monotonic_ns();
     let jailed = become_child(worker)?;
 
-    // This comes first, since a branch from another node may take over the code of its predecessor.
+    // This comes first, since a branch from another node may take over the code of its series.
     let log = code::note_fork(inner, image, || Log::create(&jailed.worker));
     code::send_code(inner, &jailed.worker, image)?;
     log.map_or(Ok(()), |log| log.send_to(&jailed.worker))?;
