@@ -23,7 +23,8 @@ SDKS_PYTHON := e2b==2.68.1 e2b-code-interpreter==2.11.16 mcp==2.4.1 pytest==9.2.
 SDKS_NODE := e2b@2.68.0 @e2b/code-interpreter@2.9.1
 # The clients that `farfork docker` is tested with, from conda-forge and PyPI.
 DOCKER_PROGRAMS := docker-cli=29.5.2 docker-compose=5.5.1
-DOCKER_PYTHON := docker==7.2.0 mini-swe-agent==3.1.0 testcontainers==4.16.0
+DOCKER_PYTHON := docker==7.2.0 testcontainers==4.16.0
+MINI_SWE := mini-swe-agent==3.1.0
 # SWE-ReX comes first. It imports aiohttp without depending on it.
 SWE := swe-rex==1.4.0 aiohttp swebench==5.0.2
 # typescript-7 is the compiler. openapi-typescript and typescript-eslint import `typescript`, and need 5.x and less than 6.1.
@@ -53,9 +54,9 @@ FIGURES_ARGS ?=
 CHAOS_ARGS ?=
 ENDURANCE_ARGS ?=
 PROGRESS := ./deploy/progress.sh
-# Installing mostly waits for downloads, so it runs beside the compiler.
-PREPARE = $(MAKE) --no-print-directory --jobs=2
-# Runs a step outside that limit of two jobs. Cargo looks for make's job server in both variables.
+# Installing uses one CPU at most, so it runs beside the compilers of the kernel and of the tests.
+PREPARE = $(MAKE) --no-print-directory --jobs=3
+# Runs a step outside that limit of three jobs. Cargo looks for make's job server in both variables.
 UNLIMITED := env -u MAKEFLAGS -u MFLAGS
 # `setup-web` installs Node.js here if that of the host is too old.
 NODE_BIN := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/farfork/nodejs/bin
@@ -64,7 +65,7 @@ CARGO_HOME ?= $(HOME)/.cargo
 export PATH := $(CARGO_HOME)/bin:$(NODE_BIN):$(PATH):/usr/sbin:/sbin
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-guest demo-program check test test-integrations test-all test-inputs test-programs integration-inputs setup-test setup-lint test-deploy docs setup setup-build setup-deploy setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build client wheel guest sandboxes package image release check-chart test-kubernetes test-release bench figures bench-branches bench-jobs bench-network bench-groups bench-programs chaos endurance soak terminal-bench verify lint lint-builds fix audit fuzz
+.PHONY: help demo demo-guest demo-program check test test-integrations test-all test-packages test-kernel test-inputs test-programs integration-inputs setup-test setup-lint test-deploy docs setup setup-build setup-deploy setup-trixie setup-harbor setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build client wheel guest sandboxes package image release check-chart test-kubernetes test-release bench figures bench-branches bench-jobs bench-network bench-groups bench-programs chaos endurance soak terminal-bench verify lint lint-builds fix audit fuzz
 
 help: ## print this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 14
@@ -92,20 +93,26 @@ check: setup-test setup-lint check-python check-web ## run before each commit (m
 	@cargo xtask test quick
 
 test: setup-build ## install what the tests need, then run clippy and all tests but the longest and those with outside tools
-	@$(PREPARE) test-inputs test-programs
+	@$(PREPARE) test-programs test-kernel test-inputs
 	@cargo xtask test core
 
 test-integrations: setup-build ## run the tests with outside tools (SDKs, a browser, Docker's clients, S3, Ansible, Helm) and the other lints; needs micromamba
-	@$(PREPARE) integration-inputs test-programs
+	@$(PREPARE) test-programs test-kernel integration-inputs
 	@cargo xtask test integrations --lint
 
 test-all: setup-build ## run `test` and `test-integrations` in one pass (what CI runs)
-	@$(PREPARE) integration-inputs test-programs
+	@$(PREPARE) test-programs test-kernel integration-inputs
 	@cargo xtask test all --lint
 
-test-inputs:
-	@$(UNLIMITED) $(MAKE) --no-print-directory setup-test setup-python guest
-	@$(UNLIMITED) ./deploy/guest/build.sh test-debian >/dev/null
+test-packages:
+	@$(UNLIMITED) $(MAKE) --no-print-directory setup-test
+
+test-kernel: test-packages
+	@$(UNLIMITED) ./deploy/guest/build.sh kernel >/dev/null
+
+test-inputs: test-packages
+	@$(UNLIMITED) $(MAKE) --no-print-directory setup-python
+	@$(UNLIMITED) ./deploy/guest/build.sh debian-kernel agent base python test-debian >/dev/null
 
 test-programs: setup-lint
 	$(UNLIMITED) cargo fmt --all --check
@@ -115,7 +122,7 @@ test-programs: setup-lint
 integration-inputs: test-inputs
 	@$(UNLIMITED) $(MAKE) --no-print-directory setup setup-deploy setup-sdks check-python check-web check-workflows check-chart sandboxes
 
-test-deploy: setup setup-deploy guest ## run only the package and playbook tests, on systemd hosts in namespaces
+test-deploy: setup setup-trixie guest ## run only the package and playbook tests, on systemd hosts in namespaces
 	cargo nextest run --workspace --all-features -E 'package(farfork) and test(/^(deploy|package)::/)'
 
 docs: setup-docs ## build the manual as a searchable website in target/docs
@@ -133,8 +140,11 @@ setup-test: ## install what `make test` needs: a C compiler, libclang, cargo-nex
 setup: setup-test ## install that, and also Schemathesis and SeaweedFS
 	@SCHEMATHESIS_VERSION=$(SCHEMATHESIS_VERSION) SEAWEEDFS_VERSION=$(SEAWEEDFS_VERSION) ./deploy/setup.sh integrations
 
-setup-deploy: ## install deployment test dependencies into the cache: Ansible and two Debian root file systems
+setup-deploy: ## install deployment test dependencies into the cache: Ansible and a root file system of Debian 12
 	@ANSIBLE_VERSION=$(ANSIBLE_VERSION) ANSIBLE_LINT_VERSION=$(ANSIBLE_LINT_VERSION) ./deploy/setup.sh deploy
+
+setup-trixie: setup-deploy ## install those, and a root file system of Debian 13
+	@./deploy/setup.sh trixie
 
 setup-python: ## install ruff, mypy, and the SDKs that tests are written against, into the cache
 	@PYTHON_TOOLS="ruff==$(RUFF_VERSION) mypy==$(MYPY_VERSION) $(SDKS_PYTHON)" ./deploy/setup.sh python
@@ -142,8 +152,11 @@ setup-python: ## install ruff, mypy, and the SDKs that tests are written against
 setup-web: ## install Node.js, and into the cache TypeScript, ESLint, Playwright and E2B's SDKs for JavaScript
 	@NODE_TOOLS="$(SDKS_NODE) $(WEB_TOOLS) $(XTERM)" ./deploy/setup.sh web
 
-setup-sdks: setup-python setup-web ## install what the tests of clients and the dashboard need: SDKs, Chromium, Harbor and Docker's clients
-	@HARBOR='$(HARBOR)' DOCKER_PROGRAMS='$(DOCKER_PROGRAMS)' DOCKER_PYTHON='$(DOCKER_PYTHON)' ./deploy/setup.sh sdks
+setup-sdks: setup-python setup-web ## install what the tests of clients and the dashboard need: SDKs, Chromium and Docker's clients
+	@DOCKER_PROGRAMS='$(DOCKER_PROGRAMS)' DOCKER_PYTHON='$(DOCKER_PYTHON)' ./deploy/setup.sh sdks
+
+setup-harbor: ## install Harbor into the cache
+	@HARBOR='$(HARBOR)' ./deploy/setup.sh harbor
 
 check-python: setup-python ## check format, lints and types of the Python code
 	"$(PYTHON_TOOLS)/ruff" format --check --quiet
@@ -216,7 +229,7 @@ release: setup-python setup-web ## build the packages, the image, the chart, the
 	./deploy/package/wheel.sh "$${CARGO_TARGET_DIR:-target}/release/farfork" "$$(./deploy/guest/build.sh kernels agent base python)" target/package/wheel
 	./deploy/package/release.sh collect target/package target/image/farfork.tar target/release-files
 
-test-release: setup-deploy ## install the packages of `make release` on a bare Debian 13 in namespaces, and run 300 tasks and a sandbox there; needs root
+test-release: setup-trixie ## install the packages of `make release` on a bare Debian 13 in namespaces, and run 300 tasks and a sandbox there; needs root
 	./deploy/package/test.sh target/release-files
 
 # `bench remote` needs a route that makes children touch memory. Installed builds must not have it, hence a separate target
@@ -294,8 +307,8 @@ endurance: build guest ## run forks, branches, checkpoints and jobs on three nod
 	PYTHONPATH=python:bench python3 bench/endurance.py --farfork "$${CARGO_TARGET_DIR:-target}/release/farfork" \
 		--json target/bench/endurance.json $(ENDURANCE_ARGS)
 
-soak: setup setup-lint setup-deploy setup-sdks guest sandboxes wheel ## run all tests, including the long ones, with full iteration counts, for about two hours for each seed; resumable; writes target/soak/soak.json (SEEDS=1 SOAK_ARGS="--only TEXT")
-	@INSPECT='$(INSPECT)' SWE='$(SWE)' ./deploy/setup.sh inspect swe newest-sdks
+soak: setup setup-lint setup-trixie setup-sdks setup-harbor guest sandboxes wheel ## run all tests, including the long ones, with full iteration counts, for about two hours for each seed; resumable; writes target/soak/soak.json (SEEDS=1 SOAK_ARGS="--only TEXT")
+	@INSPECT='$(INSPECT)' SWE='$(SWE)' MINI_SWE='$(MINI_SWE)' ./deploy/setup.sh inspect swe newest-sdks
 	./deploy/guest/build.sh python-tests test-debian
 	FARFORK_TEST_WHEELS="$(CURDIR)/target/wheel" cargo xtask soak --seeds $(SEEDS) $(SOAK_ARGS)
 	@if [ -d /sys/fs/cgroup/memory ] && [ "$$(id -u)" -eq 0 ]; then $(MAKE) --no-print-directory test-kubernetes; else echo "SKIPPED Kubernetes: it needs root and cgroup v1"; fi
@@ -308,7 +321,7 @@ soak: setup setup-lint setup-deploy setup-sdks guest sandboxes wheel ## run all 
 	cargo xtask host -- "$${CARGO_TARGET_DIR:-target}/debug/bench" kvm --cpu kvm --quick --budgets --rows K1,K2,K3,K4
 	@if [ -n "$(TERMINAL_BENCH)" ]; then $(MAKE) --no-print-directory terminal-bench; else echo "SKIPPED Terminal-Bench: TERMINAL_BENCH is not set"; fi
 
-terminal-bench: setup setup-deploy setup-sdks guest build ## run real Terminal-Bench tasks with Harbor; resumable; writes target/terminal-bench/report.md (TERMINAL_BENCH=DIRECTORY MIRRORS="HOST...")
+terminal-bench: setup setup-deploy setup-sdks setup-harbor guest build ## run real Terminal-Bench tasks with Harbor; resumable; writes target/terminal-bench/report.md (TERMINAL_BENCH=DIRECTORY MIRRORS="HOST...")
 	python3 cluster/tests/terminal_bench/run.py "$(TERMINAL_BENCH)" target/terminal-bench $(addprefix --mirror ,$(MIRRORS)) $(TERMINAL_BENCH_ARGS) \
 		--farfork "$${CARGO_TARGET_DIR:-target}/release/farfork" --harbor "$${XDG_CACHE_HOME:-$$HOME/.cache}/farfork/harbor/bin/harbor"
 

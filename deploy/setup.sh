@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs missing dependencies of the build and the tests. Leaves installed ones unchanged.
-# usage: deploy/setup.sh build [lint] [test] [integrations] [python] [web] [sdks] [inspect] [swe] [newest-sdks] [package] [image] [helm] [kubernetes] [deploy] [workflows] [docs]
+# usage: deploy/setup.sh build [lint] [test] [integrations] [python] [web] [sdks] [harbor] [inspect] [swe] [newest-sdks] [package] [image] [helm] [kubernetes] [deploy] [trixie] [workflows] [docs]
 set -eu
 progress=$(dirname "$0")/progress.sh
 nodejs_version=26
@@ -24,8 +24,10 @@ install_packages() { # install_packages WHAT DEBIAN_PACKAGE...
     echo "setup: installing $* for $command"
     sudo=
     [ "$(id -u)" -eq 0 ] || sudo=sudo
-    $sudo apt-get update -qq
-    "$progress" "setup: $command" $sudo env DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends "$@" >/dev/null
+    # `make test` runs this script beside guest/build.sh, and apt fails if another apt is running.
+    flock /etc/apt $sudo apt-get update -qq
+    "$progress" "setup: $command" flock /etc/apt \
+        $sudo env DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends "$@" >/dev/null
 }
 
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/farfork
@@ -105,8 +107,8 @@ need_host() { # need_host SUITE
     mkdir -p "$cache/hosts"
     if ! "$progress" "setup: Debian $1" mmdebstrap --quiet --variant=minbase --include="$packages" "$1" "$made.new"; then
         rm -rf "$made.new"
-        echo "setup: Debian $1 cannot be downloaded: tests of deployments will be SKIPPED" >&2
-        return 0
+        echo "error: Debian $1 cannot be downloaded, and the tests of deployments need it" >&2
+        exit 1
     fi
     echo "$packages" >"$made.new/etc/farfork-packages"
     mv "$made.new" "$made"
@@ -290,15 +292,18 @@ for what in "$@"; do
         ;;
     sdks)
         need_package chromium-headless-shell chromium-headless-shell
+        need_docker_clients
+        ;;
+    harbor)
         # shellcheck disable=SC2086
         need_new_python harbor "the tests with Harbor" --no-compile $HARBOR
-        need_docker_clients
         ;;
     inspect)
         # shellcheck disable=SC2086
         need_new_python inspect "the tests with Inspect" $INSPECT
         ;;
     swe)
+        need_python mini-swe "the test with mini-swe-agent" --no-compile "$MINI_SWE"
         # shellcheck disable=SC2086
         need_python swe "the tests with SWE-bench and SWE-ReX" $SWE
         # SWE-ReX's server, for the Python of the guests.
@@ -324,8 +329,10 @@ for what in "$@"; do
             need_package mmdebstrap mmdebstrap
             need_package ssh openssh-client
             need_host bookworm
-            need_host trixie
         fi
+        ;;
+    trixie)
+        [ "$(id -u)" -ne 0 ] || need_host trixie
         ;;
     image)
         need_package mmdebstrap mmdebstrap
@@ -354,7 +361,7 @@ for what in "$@"; do
         fi
         ;;
     *)
-        echo "usage: deploy/setup.sh build [lint] [test] [integrations] [python] [web] [sdks] [inspect] [swe] [newest-sdks] [package] [image] [helm] [kubernetes] [deploy] [workflows] [docs]" >&2
+        echo "usage: deploy/setup.sh build [lint] [test] [integrations] [python] [web] [sdks] [harbor] [inspect] [swe] [newest-sdks] [package] [image] [helm] [kubernetes] [deploy] [trixie] [workflows] [docs]" >&2
         exit 2
         ;;
     esac

@@ -20,7 +20,12 @@ repository_url() { # repository_url debian|debian-security
         sed 's,/$,,' | grep -E "^(https?://[^/]+/$1|mirror.*/$1\.list)\$" | head -n 1
 }
 
-guest_apt() { # guest_apt apt-get|apt-cache ARGUMENT...
+# Waits for other updates, since apt would fail.
+update_lists() {
+    guest_apt flock /etc/apt apt-get update -qq
+}
+
+guest_apt() { # guest_apt COMMAND...: apt-get or apt-cache, with its arguments
     if host_has_guest_packages; then
         "$@"
         return
@@ -37,10 +42,12 @@ guest_apt() { # guest_apt apt-get|apt-cache ARGUMENT...
     fi
 
     mkdir -p "$cache/apt/lists/partial" "$cache/apt/empty"
-    cat >"$cache/apt/sources.list" <<END
+    # Another build may be reading the list.
+    cat >"$cache/apt/sources.list.$$" <<END
 deb [arch=amd64 signed-by=$keyring] $archive_url bookworm main
 deb [arch=amd64 signed-by=$keyring] ${security_url:-$archive_url-security} bookworm-security main
 END
+    mv "$cache/apt/sources.list.$$" "$cache/apt/sources.list"
 
     "$@" -o Dir::Etc::SourceList="$cache/apt/sources.list" -o Dir::Etc::SourceParts="$cache/apt/empty" \
         -o Dir::State::Lists="$cache/apt/lists" -o Dir::State::status=/dev/null -o Dir::Cache="$cache/apt" \

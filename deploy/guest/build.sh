@@ -35,8 +35,10 @@ install() {
     say "installing $*"
     sudo=
     [ "$(id -u)" -eq 0 ] || sudo=sudo
-    $sudo apt-get update -qq
-    "$progress" "guest: installing" $sudo env DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends "$@" >/dev/null
+    # `make test` builds parts beside each other and beside setup.sh, and apt fails if another apt is running.
+    flock /etc/apt $sudo apt-get update -qq
+    "$progress" "guest: installing" flock /etc/apt \
+        $sudo env DEBIAN_FRONTEND=noninteractive apt-get install -qq -y --no-install-recommends "$@" >/dev/null
 }
 
 . "$here/apt.sh"
@@ -45,7 +47,7 @@ install() {
 version() { # version PACKAGE...: as apt would download them
     policy=$(guest_apt apt-cache policy "$@" 2>/dev/null) || true
     if [ "$(echo "$policy" | grep -c '^  Candidate: [^(]')" -lt $# ]; then
-        guest_apt apt-get update -qq >/dev/null 2>&1 || true
+        update_lists >/dev/null 2>&1 || true
         policy=$(guest_apt apt-cache policy "$@")
     fi
     for one in "$@"; do
@@ -95,7 +97,7 @@ make_kernel() {
 # Debian's kernel for clouds, as the package of that name has it now.
 debian_kernel() {
     name() { guest_apt apt-cache depends linux-image-cloud-amd64 2>/dev/null | sed -n 's/^ *Depends: \(linux-image-.*\)/\1/p' | head -n 1; }
-    [ -n "$(name)" ] || guest_apt apt-get update -qq >/dev/null 2>&1 || true
+    [ -n "$(name)" ] || update_lists >/dev/null 2>&1 || true
     name
 }
 
@@ -149,7 +151,7 @@ unpack() {
     shift
     debs=$(mktemp -d)
     (cd "$debs" && guest_apt apt-get download -qq "$@" >/dev/null 2>&1) || {
-        guest_apt apt-get update -qq >/dev/null
+        update_lists >/dev/null
         (cd "$debs" && guest_apt apt-get download -qq "$@" >&2)
     }
     for deb in "$debs"/*.deb; do

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs a release on a bare Debian 13 without a network, and runs the README's job and a sandbox on three nodes there.
-# The host is an overlay on the root file system of `make setup-deploy`, in its own namespaces. Needs root.
+# The host is an overlay on the root file system of `make setup-trixie`, in its own namespaces. Needs root.
 # usage: deploy/package/test.sh RELEASE      the directory that `make release` writes
 set -eu
 hosts=${XDG_CACHE_HOME:-${HOME:-}/.cache}/farfork/hosts
@@ -54,7 +54,7 @@ END
         exit 2
     }
     [ "$(id -u)" -eq 0 ] && [ -d "$hosts/trixie" ] || {
-        echo "error: this needs root, and the Debian that \`make setup-deploy\` installs" >&2
+        echo "error: this needs root, and the Debian that \`make setup-trixie\` installs" >&2
         exit 1
     }
     release=$(realpath -e "$1")

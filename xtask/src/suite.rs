@@ -14,7 +14,9 @@ const INTEGRATIONS: &str = "binary_id(farfork-bucket::s3) or binary_id(farfork::
     test(/^(deploy|schemathesis|builds::docker|cluster::(bucket|dashboard|sdks))::|^cluster::backups::.*bucket/)";
 /// The tests that only compute, with no real clock, so that they may run at any speed. None of them needs KVM.
 const COMPUTING: &str = "binary_id(farfork-server::simulation) or binary_id(farfork-pages::transfer) or package(farfork-control) \
-    or binary_id(farfork-consensus::raft) and test(/^members::/)";
+    or binary_id(farfork-consensus::raft) and test(/^members::/) \
+    or binary_id(farfork-x86::corpora) or package(farfork-agent) and test(/^trees::tests::sequences::/) \
+    or package(farfork-rootfs) and test(/^tests::sharing::/)";
 /// nextest's profile for them.
 const COMPUTING_PROFILE: &str = "computing";
 

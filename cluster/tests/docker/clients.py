@@ -1,4 +1,4 @@
-"""Uses Docker's SDK for Python and mini-swe-agent. The engine must have a BusyBox image named `box`."""
+"""Uses Docker's SDK for Python. The engine must have a BusyBox image named `box`."""
 
 import io
 import json
@@ -7,9 +7,6 @@ import time
 import urllib.request
 
 import docker
-from minisweagent.agents.default import DefaultAgent
-from minisweagent.environments.docker import DockerEnvironment
-from minisweagent.models.test_models import DeterministicModel, make_output
 
 client = docker.from_env()
 
@@ -83,17 +80,5 @@ def use_the_sdk():
     assert b"new" in names and b"old" not in names
 
 
-def solve_a_task():
-    commands = ["echo 42 >/answer", "echo COMPLETE_TASK_AND_SUBMIT_FINAL_OUTPUT; cat /answer"]
-    model = DeterministicModel(outputs=[make_output("", [{"command": command}]) for command in commands])
-    environment = DockerEnvironment(image="box", interpreter=["sh", "-c"])
-    result = DefaultAgent(model, environment, system_template="", instance_template="{{task}}").run("Answer.")
-    assert result["submission"] == "42\n", result
-    environment.cleanup()
-    while client.api.containers(all=True):
-        time.sleep(0.1)
-
-
 use_the_sdk()
 reach_servers_at_the_address_of_their_hostname()
-solve_a_task()

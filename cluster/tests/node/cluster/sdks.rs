@@ -196,7 +196,7 @@ fn real_python_wheel_runs_its_examples_and_mcp_works() {
 fn with_harness(harness: &str, dockerfile: &str) -> Option<(Stage, Images, Command)> {
     let program = cached("python").with_file_name(harness).join("bin").join(harness);
     if !is_root() || !program.exists() {
-        println!("SKIPPED: {harness}, which takes namespaces, and Python 3.13 for its installation");
+        println!("SKIPPED: {harness}, which needs namespaces, and which `make soak` installs");
         return None;
     }
     let (stage, images) = (Stage::with(&[]), Images::start(false));

@@ -31,8 +31,8 @@ pub(super) fn inside(name: &str, test: impl FnOnce(&mut Lab)) {
     if !rustix::process::geteuid().is_root() {
         return println!("SKIPPED: only root makes hosts to deploy to");
     }
-    if !cache().join("hosts/trixie").exists() || !cache().join("ansible").exists() {
-        return println!("SKIPPED: there are no hosts to deploy to, or no Ansible: `make setup` gets them");
+    if !cache().join("hosts/bookworm").exists() || !cache().join("ansible").exists() {
+        return println!("SKIPPED: there are no hosts to deploy to, or no Ansible: `make setup-deploy` gets them");
     }
     let place = LabDirectory::new();
     let mut command = Command::new("unshare");
@@ -218,13 +218,16 @@ impl Lab {
             make_group(of_lab);
             make_group(of_host);
         }
+        let root = cache().join("hosts").join(debian);
+        assert!(root.exists(), "there is no {}: `make setup-trixie` installs it", root.display());
+
         let groups: Vec<_> = groups.iter().map(|(_, group)| group.to_str().unwrap()).collect();
         let enter = r#"for group in $GROUPS_OF_HOST; do echo $$ >"$group/cgroup.procs"; done; exec "$@""#;
         let mut command = Command::new("sh");
         command.env("GROUPS_OF_HOST", groups.join(" ")).args(["-euc", enter, "sh", "ip", "netns", "exec", name]);
         command.args(["unshare", "--mount", "--uts", "--ipc", "--pid", "--cgroup", "--fork", "--kill-child"]);
         command.args(["--propagation", "private"]).arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/node/deploy/host.sh"));
-        command.arg(cache().join("hosts").join(debian)).arg(&home).arg(name);
+        command.arg(root).arg(&home).arg(name);
         let console = File::create(home.join("console")).unwrap();
         command.stdin(Stdio::null()).stdout(console.try_clone().unwrap()).stderr(console);
         Host { name: name.to_owned(), address, child: command.spawn().unwrap() }

@@ -272,6 +272,11 @@ fn real_swe_bench_resolves_only_the_right_patch_and_swe_rex_keeps_a_session() {
 }
 
 #[test]
+fn real_mini_swe_agent_solves_a_task() {
+    Stage::harness("mini-swe", &format!("python {SCRIPTS}/with_mini_swe_agent.py"));
+}
+
+#[test]
 fn real_harbor_gets_its_reward_from_one_service_and_from_two() {
     let run = "HARBOR_TELEMETRY=off harbor run --path task --agent oracle --env docker --job-name job >&2";
     let show = "cat jobs/job/*/verifier/reward.txt || cat jobs/job/*/exception.txt";

@@ -21,7 +21,7 @@ volumes:
 "#;
 
 #[test]
-fn real_compose_the_python_sdk_testcontainers_and_mini_swe_agent_work_unchanged() {
+fn real_compose_the_python_sdk_and_testcontainers_work_unchanged() {
     let Some(stage) = Stage::start() else { return };
     stage.sh(1, &format!("{SCRIPTS}/compose.sh"));
     stage.sh(2, &format!("python {SCRIPTS}/clients.py; python {SCRIPTS}/with_testcontainers.py"));
