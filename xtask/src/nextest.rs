@@ -7,8 +7,8 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 
-/// Test threads per CPU. Must equal `threads-required` of the `test` profile.
-const SLOTS_PER_CPU: usize = 2;
+/// Test threads per CPU. `threads-required` in `.config/nextest.toml` is relative to this.
+const SLOTS_PER_CPU: usize = 6;
 
 /// A test and its binary.
 pub(crate) struct Test {
