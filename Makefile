@@ -65,7 +65,7 @@ CARGO_HOME ?= $(HOME)/.cargo
 export PATH := $(CARGO_HOME)/bin:$(NODE_BIN):$(PATH):/usr/sbin:/sbin
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-guest demo-program check test test-integrations test-all test-packages test-kernel test-inputs test-programs integration-inputs setup-test setup-lint test-deploy docs setup setup-build setup-deploy setup-trixie setup-harbor setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build client wheel guest sandboxes package image release check-chart test-kubernetes test-release bench figures bench-branches bench-jobs bench-network bench-groups bench-programs chaos endurance soak terminal-bench verify lint lint-builds fix audit fuzz
+.PHONY: help demo demo-guest demo-program check test test-integrations test-all test-packages test-kernel test-inputs test-programs integration-inputs setup-test setup-lint test-deploy docs setup setup-build setup-deploy setup-trixie setup-harbor setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build client wheel guest sandboxes package image release check-chart test-kubernetes test-release bench figures bench-branches bench-jobs bench-network bench-groups bench-programs chaos endurance soak terminal-bench verify lint lint-builds lint-client fix audit fuzz
 
 help: ## print this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 14
@@ -137,8 +137,8 @@ setup-lint: ## install rustfmt and clippy, which a minimal Rust toolchain lacks
 setup-test: ## install what `make test` needs: a C compiler, libclang, cargo-nextest, rpm, docker-registry, buildah
 	@NEXTEST_VERSION=$(NEXTEST_VERSION) ./deploy/setup.sh build test package
 
-setup: setup-test ## install that, and also Schemathesis and SeaweedFS
-	@SCHEMATHESIS_VERSION=$(SCHEMATHESIS_VERSION) SEAWEEDFS_VERSION=$(SEAWEEDFS_VERSION) ./deploy/setup.sh integrations
+setup: setup-test ## install that, and also SeaweedFS
+	@SEAWEEDFS_VERSION=$(SEAWEEDFS_VERSION) ./deploy/setup.sh integrations
 
 setup-deploy: ## install deployment test dependencies into the cache: Ansible and a root file system of Debian 12
 	@ANSIBLE_VERSION=$(ANSIBLE_VERSION) ANSIBLE_LINT_VERSION=$(ANSIBLE_LINT_VERSION) ./deploy/setup.sh deploy
@@ -307,8 +307,9 @@ endurance: build guest ## run forks, branches, checkpoints and jobs on three nod
 	PYTHONPATH=python:bench python3 bench/endurance.py --farfork "$${CARGO_TARGET_DIR:-target}/release/farfork" \
 		--json target/bench/endurance.json $(ENDURANCE_ARGS)
 
-soak: setup setup-lint setup-trixie setup-sdks setup-harbor guest sandboxes wheel ## run all tests, including the long ones, with full iteration counts, for about two hours for each seed; resumable; writes target/soak/soak.json (SEEDS=1 SOAK_ARGS="--only TEXT")
-	@INSPECT='$(INSPECT)' SWE='$(SWE)' MINI_SWE='$(MINI_SWE)' ./deploy/setup.sh inspect swe newest-sdks
+soak: setup lint-client setup-trixie setup-sdks setup-harbor guest sandboxes wheel ## run all tests, including the long ones, with full iteration counts, for about two hours for each seed; resumable; writes target/soak/soak.json (SEEDS=1 SOAK_ARGS="--only TEXT")
+	@INSPECT='$(INSPECT)' SWE='$(SWE)' MINI_SWE='$(MINI_SWE)' SCHEMATHESIS_VERSION=$(SCHEMATHESIS_VERSION) \
+		./deploy/setup.sh inspect swe newest-sdks schemathesis
 	./deploy/guest/build.sh python-tests test-debian
 	FARFORK_TEST_WHEELS="$(CURDIR)/target/wheel" cargo xtask soak --seeds $(SEEDS) $(SOAK_ARGS)
 	@if [ -d /sys/fs/cgroup/memory ] && [ "$$(id -u)" -eq 0 ]; then $(MAKE) --no-print-directory test-kubernetes; else echo "SKIPPED Kubernetes: it needs root and cgroup v1"; fi
@@ -329,13 +330,15 @@ verify: lint ## check format, lints, import rules, where unsafe is used, file le
 	cargo fmt --all --check
 	cargo xtask verify
 
-lint: lint-builds ## run clippy on the default build, on the client-only build, and then on all targets and features
+lint: lint-builds lint-client ## run clippy on the default build, on the client-only build, and then on all targets and features
 	@$(PROGRESS) clippy cargo clippy --workspace --all-targets --all-features -- --deny warnings
 
-# The builds that users get. The tests' own build has all packages, targets and features, and is compiled by clippy.
+# The build that users get. The tests' own build has all packages, targets and features, and is compiled by clippy.
 # With --workspace, the benchmarks and the chaos tests would turn on the feature `testing` of the product's crates.
 lint-builds: setup-build setup-lint
 	@$(PROGRESS) clippy cargo clippy --package farfork -- --deny warnings
+
+lint-client: setup-build setup-lint
 	@$(PROGRESS) clippy cargo clippy --package farfork --no-default-features -- --deny warnings
 
 fix: setup-build setup-lint ## format the code and apply clippy's fixes

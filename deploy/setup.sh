@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs missing dependencies of the build and the tests. Leaves installed ones unchanged.
-# usage: deploy/setup.sh build [lint] [test] [integrations] [python] [web] [sdks] [harbor] [inspect] [swe] [newest-sdks] [package] [image] [helm] [kubernetes] [deploy] [trixie] [workflows] [docs]
+# usage: deploy/setup.sh build [lint] [test] [integrations] [schemathesis] [python] [web] [sdks] [harbor] [inspect] [swe] [newest-sdks] [package] [image] [helm] [kubernetes] [deploy] [trixie] [workflows] [docs]
 set -eu
 progress=$(dirname "$0")/progress.sh
 nodejs_version=26
@@ -278,6 +278,8 @@ for what in "$@"; do
         ;;
     integrations)
         need_seaweedfs
+        ;;
+    schemathesis)
         need_python schemathesis "the test of the API by its description" "schemathesis==$SCHEMATHESIS_VERSION"
         ;;
     python)
@@ -361,7 +363,7 @@ for what in "$@"; do
         fi
         ;;
     *)
-        echo "usage: deploy/setup.sh build [lint] [test] [integrations] [python] [web] [sdks] [harbor] [inspect] [swe] [newest-sdks] [package] [image] [helm] [kubernetes] [deploy] [trixie] [workflows] [docs]" >&2
+        echo "usage: deploy/setup.sh build [lint] [test] [integrations] [schemathesis] [python] [web] [sdks] [harbor] [inspect] [swe] [newest-sdks] [package] [image] [helm] [kubernetes] [deploy] [trixie] [workflows] [docs]" >&2
         exit 2
         ;;
     esac

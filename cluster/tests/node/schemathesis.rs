@@ -1,5 +1,5 @@
 //! Conformance of the API to its OpenAPI description. Schemathesis generates requests from `/v1/openapi.json`, and checks that
-//! each response is documented, matches its schema, and is not a server error. `make setup` installs it.
+//! each response is documented, matches its schema, and is not a server error. `make soak` installs it.
 
 use std::io;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -65,7 +65,7 @@ fn real_cluster_responses_match_the_description() {
 /// Runs Schemathesis against a node.
 fn run(node: &Node, without: &Without) {
     let Some(program) = installed() else {
-        return println!("SKIPPED: the API by its description, since schemathesis is not there: `make setup` installs it");
+        return println!("SKIPPED: the API by its description, since schemathesis is not there: `make soak` installs it");
     };
     let described = node.http("GET", "/v1/openapi.json", b"").body;
     let place = tempfile::tempdir().unwrap();
