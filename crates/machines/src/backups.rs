@@ -222,7 +222,7 @@ impl MachineBackups {
         let name = names::checkpoint(&record.tenant, checkpoint);
         let named = name.clone();
         let saving = self.templates.make_image(&name, move |service| {
-            service.save_capture(&capture, &named)?;
+            service.save_capture(&capture, &named, true)?;
             Ok(service.images().image(&capture.image().to_string())?.image.facts.volumes)
         });
         let mounts = saving.await?;

@@ -189,7 +189,7 @@ impl Checkpoints {
         let saving = self.templates.make_image(&name, move |service| {
             let history = service.machines().history_of(&machine);
             service.admit_snapshot(id)?;
-            Ok((history, service.snapshot(id, &named)?.image.facts.volumes))
+            Ok((history, service.snapshot(id, &named, true)?.image.facts.volumes))
         });
         let (history, mounts) = saving.await?;
 
@@ -225,7 +225,7 @@ impl Checkpoints {
         let named = name.clone();
         let saving = self.templates.make_template(&name, move |service| {
             service.admit_snapshot(id)?;
-            service.snapshot(id, &named)?;
+            service.snapshot(id, &named, true)?;
 
             // Such a node frees no image by itself.
             if let Some(digest) = service.images().stored_digest(&named) {

@@ -82,8 +82,8 @@ pub enum NodeError {
     NotVerifiable { id: String },
     #[error("machines of image {id} have no network interface")]
     NoNetworkCard { id: String },
-    #[error("every fork of a snapshot could read the variables of machine {id}: {holder}")]
-    VariablesHeld { id: String, holder: String },
+    #[error("every fork of a snapshot could read the variables of {machine}: {holder}")]
+    VariablesHeld { machine: String, holder: String },
     #[error("invalid number of holders {count}: must be 1 to {HOLDERS_MAX}")]
     Holders { count: usize },
     #[error("an image held by other nodes can only be forked on the node that receives the request")]

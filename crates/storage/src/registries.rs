@@ -169,7 +169,7 @@ impl Registries {
 
     /// Sends a call to another node that has the template.
     async fn call_holder<T>(&self, name: &FullName, call: Call<T>, is_forwarded: bool) -> Result<T, OperationError> {
-        let found = if is_forwarded { None } else { self.templates.find_remote_template(name).await };
+        let found = if is_forwarded { None } else { self.templates.find_remote_template(name).await? };
         let (node, _) = found.ok_or_else(|| NodeError::UnknownTemplate { name: name.to_string() })?;
         Ok(self.local.member()?.call(node, &call, Duration::MAX).await?)
     }

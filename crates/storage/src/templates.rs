@@ -97,7 +97,7 @@ impl Templates {
         let named = name.clone();
         match self.local.host().run_read_only(move |service| service.images().template(&named)).await {
             Err(unknown @ NodeError::UnknownTemplate { .. }) if !is_local_only => {
-                let (_, template) = self.find_remote_template(name).await.ok_or(unknown)?;
+                let (_, template) = self.find_remote_template(name).await?.ok_or(unknown)?;
                 Ok(template)
             }
             view => Ok(self.describe_template(&view?)),
@@ -146,7 +146,7 @@ impl Templates {
         });
         match opening.await {
             Err(unknown @ NodeError::UnknownTemplate { .. }) if !is_local_only => {
-                let (node, _) = self.find_remote_template(name).await.ok_or(unknown)?;
+                let (node, _) = self.find_remote_template(name).await?.ok_or(unknown)?;
                 Ok(Export::Remote(node))
             }
             archive => Ok(Export::Local(archive?)),
@@ -544,10 +544,17 @@ impl Templates {
     }
 
     /// Finds another node that has a cluster template's file, preferring an intact file. Returns that node's description of it.
-    pub(crate) async fn find_remote_template(&self, name: &FullName) -> Option<(NodeId, Template)> {
-        let member = self.local.member().ok()?;
-        let state = member.read().await.unwrap_or_else(|_| member.consensus.stale());
-        let image = state.images.get(&ImageKey { tenant: name.tenant.clone(), digest: Membership::template(&state, name)? });
+    pub(crate) async fn find_remote_template(&self, name: &FullName) -> Result<Option<(NodeId, Template)>, ClusterError> {
+        let Ok(member) = self.local.member() else { return Ok(None) };
+        match member.read().await {
+            Ok(state) => Ok(Self::ask_holders(member, &state, name).await),
+            // Without a quorum, a template that is not found may still exist.
+            Err(error) => Self::ask_holders(member, &member.consensus.stale(), name).await.map(Some).ok_or(error),
+        }
+    }
+
+    async fn ask_holders(member: &Membership, state: &control::State, name: &FullName) -> Option<(NodeId, Template)> {
+        let image = state.images.get(&ImageKey { tenant: name.tenant.clone(), digest: Membership::template(state, name)? });
         let call = peers::template(name);
         // The oldest holders keep the file. Other nodes may have one that they cannot offer, such as a damaged one.
         let mut holders: Vec<NodeId> = image.into_iter().flat_map(|image| state.settled_and_up(image)).collect();
@@ -562,7 +569,7 @@ impl Templates {
             found = get_from_others(member, call, FIND_TIMEOUT).await;
         }
         let (node, template) = found.into_iter().min_by_key(|(_, template)| template.damage.is_some())?;
-        Some((node, Template { node: Some(name_of(&state, node)), ..template }))
+        Some((node, Template { node: Some(name_of(state, node)), ..template }))
     }
 
     /// Checks that a cluster template is not known to be damaged. It is damaged if no node has it in memory, and all of its
@@ -662,10 +669,7 @@ impl Templates {
             let named = name.clone();
             let making = this.make_template(&name, move |service| {
                 service.admit_snapshot(id)?;
-                if !allows_variables {
-                    service.machines().check_variables_unheld(id)?;
-                }
-                service.snapshot(id, &named).and_then(|_| service.images().template(&named))
+                service.snapshot(id, &named, allows_variables).and_then(|_| service.images().template(&named))
             });
             let template = making.await?;
 

@@ -225,6 +225,13 @@ fn real_volumes_and_snapshots_that_mount_them_leave_their_cluster() {
     assert!(held.code != Some(0) && held.err.contains("(sleep) holds KEY") && !held.err.contains("sk-1"), "{held:?}");
     node.json(&["snapshot", &keyed, "held", "--allow-variables"]);
 
+    // An image keeps the program, whatever happens in its machines later.
+    let branched = node.json(&["branch", &keyed]);
+    node.json(&["kill", &only_child(&branched)]);
+    sh(node, &keyed, "killall -9 sleep");
+    let held = node.cli(&["image", "save", branched["image"]["id"].as_str().unwrap(), "late"]);
+    assert!(held.code == Some(2) && held.err.contains("(sleep) holds KEY"), "{held:?}");
+
     let resized = node.cli(&["fork", "keyed", "--ram", "96MiB"]);
     assert!(resized.code != Some(0) && resized.err.contains("/dev/shm/note"), "{resized:?}");
 

@@ -134,11 +134,8 @@ impl GroupSnapshots {
         self.quotas.check_storage_quota(&name.tenant).await?;
 
         let machines = self.forks.networks.machines_of(&Unit::Group(network.clone()))?;
-        for (id, image) in Vec::from_iter(machines.into_iter().map(|machine| (machine.forked.id, machine.image))) {
+        for image in Vec::from_iter(machines.into_iter().map(|machine| machine.image)) {
             self.local.until_settled(image).await?;
-            if !allows_variables {
-                self.local.host().work(move |service| service.machines().check_variables_unheld(id)).await?;
-            }
         }
 
         let this = Arc::clone(self);
@@ -148,7 +145,7 @@ impl GroupSnapshots {
             let created_unix_ms = unix_ms(std::time::SystemTime::now());
             let stored = Stored { network: network.name, suffix: new_suffix(), created_unix_ms, is_complete: false, members };
 
-            let saved = this.save(&caller, &name, stored, &captures).await;
+            let saved = this.save(&caller, &name, stored, &captures, allows_variables).await;
             if saved.is_err() {
                 this.copies.discard(captures).await;
             }
@@ -163,6 +160,7 @@ impl GroupSnapshots {
         name: &FullName,
         mut stored: Stored,
         captures: &[Capture],
+        allows_variables: bool,
     ) -> Result<GroupSnapshot, OperationError> {
         let templates = stored.templates(name)?;
         let incomplete = stored.encode();
@@ -170,7 +168,8 @@ impl GroupSnapshots {
             return Err(name_taken(name));
         }
 
-        let saves = templates.iter().zip(captures).map(|(template, capture)| self.save_member(template, capture.clone()));
+        let members = templates.iter().zip(captures);
+        let saves = members.map(|(template, capture)| self.save_member(template, capture.clone(), allows_variables));
         let error = match batch::complete(saves).await {
             Ok(_) => {
                 stored.is_complete = true;
@@ -192,9 +191,9 @@ impl GroupSnapshots {
         Err(error)
     }
 
-    async fn save_member(&self, template: &FullName, capture: Capture) -> Result<(), OperationError> {
+    async fn save_member(&self, template: &FullName, capture: Capture, allows_variables: bool) -> Result<(), OperationError> {
         let name = template.clone();
-        self.templates.make_template(template, move |service| service.save_capture(&capture, &name)).await
+        self.templates.make_template(template, move |service| service.save_capture(&capture, &name, allows_variables)).await
     }
 
     /// Lists the caller's snapshots.

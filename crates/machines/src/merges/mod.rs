@@ -378,7 +378,7 @@ impl Merges {
         let named = name.clone();
         let saving = self
             .templates
-            .make_image(&name, move |service| service.admit_snapshot(id).and_then(|()| service.snapshot(id, &named)));
+            .make_image(&name, move |service| service.admit_snapshot(id).and_then(|()| service.snapshot(id, &named, true)));
         // Most states are never read again, so they are kept only in the store.
         self.images.release_image(saving.await?.image.facts.id).await?;
         if is_member {

@@ -77,8 +77,12 @@ impl Service {
     /// Saves a capture under a name of its tenant.
     ///
     /// # Errors
-    /// [`NodeError`] if the name is taken, or the store cannot be written.
-    pub fn save_capture(&self, capture: &Capture, name: &FullName) -> Result<(), NodeError> {
+    /// [`NodeError`] if the name is taken, or the store cannot be written. Without `allows_variables`, also if a program holds its
+    /// machine's variables.
+    pub fn save_capture(&self, capture: &Capture, name: &FullName, allows_variables: bool) -> Result<(), NodeError> {
+        if !allows_variables {
+            self.check_variables_unheld(&capture.0)?;
+        }
         self.images.digest_of(capture.image())?;
         self.images.save(&capture.image().to_string(), &name.name).map(drop)
     }

@@ -15,11 +15,17 @@ impl Service {
     /// Saves a snapshot of a running machine under a name. The machine keeps running.
     ///
     /// # Errors
-    /// [`NodeError`] if the machine cannot be frozen or saved. Nothing is left behind.
-    pub fn snapshot(&self, id: MachineId, name: &FullName) -> Result<ImageView, NodeError> {
+    /// [`NodeError`] if the machine cannot be frozen or saved. Without `allows_variables`, also if a program holds the machine's
+    /// variables. Nothing is left behind.
+    pub fn snapshot(&self, id: MachineId, name: &FullName, allows_variables: bool) -> Result<ImageView, NodeError> {
         // A machine whose checkpoint is a patch can still be parked.
         let expected = if Kind::of(&name.name) == Kind::Checkpoint { Expected::FewChildren } else { Expected::AnyUse };
-        let (image, _) = self.freeze_and_save(id, expected, |_| name.clone())?;
+        let image = self.freeze_to_save(id, expected)?;
+
+        if !allows_variables {
+            self.check_variables_unheld(&image).inspect_err(|_| self.discard_image(&image))?;
+        }
+        self.save_frozen(&image, |_| name.clone())?;
         self.images.image(&image.facts.id.to_string())
     }
 
@@ -31,23 +37,22 @@ impl Service {
     pub fn stop_and_save(&self, guard: &MachineGuard) -> Result<ImageKey, NodeError> {
         let id = guard.id();
         self.stop_vcpus(guard)?;
-        self.freeze_and_save(id, Expected::AnyUse, |key| names::paused(id, key)).map(|(_, key)| key)
+        let image = self.freeze_to_save(id, Expected::AnyUse)?;
+        self.save_frozen(&image, |key| names::paused(id, key))
     }
 
-    fn freeze_and_save(
-        &self,
-        id: MachineId,
-        expected: Expected,
-        name: impl Fn(&ImageKey) -> FullName,
-    ) -> Result<(Image, ImageKey), NodeError> {
+    fn freeze_to_save(&self, id: MachineId, expected: Expected) -> Result<Image, NodeError> {
         let (facts, _) = self.machines.freeze(id, expected)?;
-        let image = self.images.register_image(facts, Origin::Machine(id), None);
+        Ok(self.images.register_image(facts, Origin::Machine(id), None))
+    }
+
+    /// Saves a new image, or discards it if that fails.
+    fn save_frozen(&self, image: &Image, name: impl Fn(&ImageKey) -> FullName) -> Result<ImageKey, NodeError> {
         let save = || {
             let key = ImageKey { tenant: image.facts.tenant.clone(), digest: self.images.digest_of(image.facts.id)? };
             self.images.store_image(&name(&key), &key).map(|()| key)
         };
-        let key = save().inspect_err(|_| self.discard_image(&image))?;
-        Ok((image, key))
+        save().inspect_err(|_| self.discard_image(image))
     }
 
     /// Kills and unregisters a machine whose pause is complete. Returns the exit reason if something other than this call ended

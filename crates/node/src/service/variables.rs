@@ -10,16 +10,19 @@ use std::time::Duration;
 
 use agent::protocol::{FromAgent, ToAgent};
 use agent::sandbox::{Entry, FileOperation, FileOrder, VARIABLES};
+use api::wire::Purpose;
 use control::catalog::Kind;
 use types::MachineId;
+use vm::class::Devices;
 
 use super::fork::{ForkFrom, ForkSpec};
-use super::in_parallel;
 use super::machines::Machines;
+use super::{Service, in_parallel};
 use crate::error::NodeError;
 use crate::guest::blocking::{AgentError, BlockingClient, unexpected};
 use crate::guest::guest_error;
 use crate::registry::{Image, Origin};
+use crate::settings::MachineSettings;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Variables that name the CA for secrets. With an old agent, they are in the same file.
@@ -35,37 +38,44 @@ const CA_VARIABLES: [&str; 7] = [
 /// Maximum number of variables that an error names.
 const NAMES_MAX: usize = 3;
 
-impl Machines {
-    /// Checks that no running program of a machine holds its variables, which the forks of a snapshot could read from that program.
+impl Service {
+    /// Checks that no program in an image holds its machine's variables, which the forks of a snapshot could read from that program.
+    ///
+    /// Programs start and exit in the machine at any time, so the check looks into a stopped child of the image.
     ///
     /// # Errors
-    /// [`NodeError::VariablesHeld`] if one does, or another error if the machine has ended or its agent does not respond.
-    pub fn check_variables_unheld(&self, id: MachineId) -> Result<(), NodeError> {
-        // Without an agent, a machine has no variables.
-        if self.running(id)?.readiness.is_none() {
-            return Ok(());
-        }
+    /// [`NodeError::VariablesHeld`] if one does, or another error if the child cannot be started or its agent does not respond.
+    pub fn check_variables_unheld(&self, image: &Image) -> Result<(), NodeError> {
+        let machine = match image.origin {
+            // Without an agent, a machine has no variables.
+            _ if image.facts.class.devices() == Devices::None => return Ok(()),
+            Origin::Guest(_) | Origin::Template | Origin::Store => return Ok(()),
+            Origin::Machine(id) if self.machines.lacks_variables(id) => return Ok(()),
+            Origin::Machine(id) => format!("machine {id}"),
+            Origin::Remote => format!("the machine of image {}", image.facts.id),
+        };
 
-        match self.greet_agent(id, TIMEOUT).and_then(|mut client| find_holder(&mut client)) {
+        let from = ForkFrom::Image(image.facts.id.to_string());
+        let settings = MachineSettings { purpose: Purpose::Inspection, ..MachineSettings::default() };
+        let spec = ForkSpec { from, count: 1, limit_bytes: None, verify: false, network: false, tenant: None, settings };
+        let (children, _) = self.machines.fork(image, &spec, 0)?;
+        let child = children[0].id;
+
+        let found = self.machines.greet_agent(child, TIMEOUT).and_then(|mut client| find_holder(&mut client));
+        self.discard(child);
+        match found {
             Ok(None) => Ok(()),
-            Ok(Some(holder)) => Err(NodeError::VariablesHeld { id: id.to_string(), holder }),
-            Err(error) => Err(guest_error("looking for the machine's variables", &error, &self.console_of(id)).into()),
+            Ok(Some(holder)) => Err(NodeError::VariablesHeld { machine, holder }),
+            Err(error) => Err(guest_error("looking for the machine's variables", &error, &[]).into()),
         }
     }
+}
 
-    /// Like [`Self::check_variables_unheld`], for the image of a branch. Its programs run on in its parent and its children.
-    ///
-    /// # Errors
-    /// As for [`Self::check_variables_unheld`].
-    pub fn check_image_variables_unheld(&self, image: &Image) -> Result<(), NodeError> {
-        let Origin::Machine(parent) = image.origin else { return Ok(()) };
-        let parent = self.running(parent).ok();
-        let child = self.registry.running_where(|machine| machine.image == image.facts.id);
-
-        for machine in parent.into_iter().chain(child) {
-            self.check_variables_unheld(machine.forked.id)?;
-        }
-        Ok(())
+impl Machines {
+    /// Returns whether a machine runs, and has no variables. It gets them only when it is forked, so its images have none either.
+    fn lacks_variables(&self, id: MachineId) -> bool {
+        let file = self.greet_agent(id, TIMEOUT).and_then(|mut client| read_variables(&mut client));
+        file.is_ok_and(|file| given_variables(&file).is_empty())
     }
 
     /// Removes the variables that new children have found in a snapshot. Children in which that fails are killed, and removed from
@@ -107,7 +117,7 @@ impl Machines {
     fn remove_variables(&self, id: MachineId) -> Result<bool, AgentError> {
         let stream = self.engine.connect(id).map_err(|_| AgentError::Gone)?;
         let mut client = BlockingClient::handshake(stream, TIMEOUT)?;
-        if !client.capabilities()?.sandbox || client.read_file(VARIABLES)?.is_empty() {
+        if read_variables(&mut client)?.is_empty() {
             return Ok(false);
         }
 
@@ -127,12 +137,17 @@ fn continues_machine(image: &Image, spec: &ForkSpec) -> bool {
     is_branch || is_of_checkpoint || settings.was.is_some() || settings.is_replacement || settings.is_inspection()
 }
 
+/// Returns the file of a machine's variables, which is empty if there are none.
+fn read_variables(client: &mut BlockingClient) -> Result<String, AgentError> {
+    if !client.capabilities()?.sandbox {
+        return Ok(String::new());
+    }
+    Ok(String::from_utf8_lossy_owned(client.read_file(VARIABLES)?))
+}
+
 /// Describes a process that holds some of the machine's variables, without their values.
 fn find_holder(client: &mut BlockingClient) -> Result<Option<String>, AgentError> {
-    if !client.capabilities()?.sandbox {
-        return Ok(None);
-    }
-    let file = String::from_utf8_lossy(&client.read_file(VARIABLES)?).into_owned();
+    let file = read_variables(client)?;
     let given = given_variables(&file);
     if given.is_empty() {
         return Ok(None);
