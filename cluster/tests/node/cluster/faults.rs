@@ -133,6 +133,11 @@ fn minority_reports_no_quorum_and_majority_continues() {
         if cut == 0 {
             assert_eq!(cluster.node(0).cli(&["fork", "warm"]).code, Some(0));
         }
+        // The majority may have built a template since.
+        for command in [&["fork"][..], &["template", "show"]].into_iter().filter(|_| is_leader) {
+            let said = cluster.node(cut).cli(&[command, &["newer", "--output", "json"]].concat());
+            assert_eq!(said.error_code(), "NO_QUORUM", "{command:?}: {said:?}");
+        }
         println!("the majority responded after {:?}", cluster.time_to_quorum(other, began));
         assert_eq!(cluster.node(other).cli(&["node", "cordon", "node-1"]).code, Some(0));
         cluster.set_link(cut, true);

@@ -107,8 +107,8 @@ impl Forks {
             Some(member) => match member.read().await {
                 Ok(state) => Some((member.node(), state)),
                 // This node may store the template. An image has been tried here already.
-                Err(_) if matches!((stage, &request.from), (Stage::Lookup, ForkSource::Template(_))) => {
-                    return Ok(Continue(Stage::NoQuorum));
+                Err(error) if matches!((stage, &request.from), (Stage::Lookup, ForkSource::Template(_))) => {
+                    return Ok(Continue(Stage::NoQuorum(Box::new(OperationError::from(error).body()))));
                 }
                 Err(error) => return Err(error.into()),
             },
@@ -181,10 +181,17 @@ impl Forks {
             return Ok(Stage::Lookup);
         }
 
-        let (Stage::Shortcut(image) | Stage::Placement(image)) = stage else { return Err(error) };
+        let image = match stage {
+            Stage::Shortcut(image) | Stage::Placement(image) => image,
+            // Other nodes may have the template.
+            Stage::NoQuorum(cause) if let OperationError::Node(NodeError::UnknownTemplate { name }) = &error => {
+                return Err(OperationError::Elsewhere(Box::new(cause.of(format!("template {name}")))));
+            }
+            _ => return Err(error),
+        };
         if matches!(error, OperationError::Cluster(ClusterError::Consensus(ConsensusError::NoQuorum { .. }))) {
             tracing::info!("no quorum: forking on this node, if it has the image");
-            return Ok(Stage::NoQuorum);
+            return Ok(Stage::NoQuorum(Box::new(error.body())));
         }
         let is_template = matches!(request.from, ForkSource::Template(_));
         if !(is_template && attempts.has_time_left() && is_not_loaded(&error, &self.local.member()?.consensus.stale(), &image))

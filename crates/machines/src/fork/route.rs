@@ -64,8 +64,8 @@ pub(crate) enum Stage {
     Shortcut(ImageKey),
     /// Split the children among nodes: no single holder was chosen, or the chosen holder started nothing.
     Placement(ImageKey),
-    /// The cluster's state cannot be read for lack of a quorum, so only images on this node can be forked.
-    NoQuorum,
+    /// The cluster's state cannot be read for lack of a quorum, so only images on this node can be forked. It has the error of the read.
+    NoQuorum(Box<api::wire::ErrorBody>),
 }
 
 impl Stage {
@@ -77,7 +77,7 @@ impl Stage {
             // The replica may lack a node that has just joined.
             Self::New => request.on.as_deref().is_some_and(|on| is_unknown_name(replica, on)),
             Self::Lookup | Self::Placement(_) => true,
-            Self::Resolved(..) | Self::Shortcut(_) | Self::NoQuorum => false,
+            Self::Resolved(..) | Self::Shortcut(_) | Self::NoQuorum(_) => false,
         }
     }
 }
@@ -162,7 +162,7 @@ pub(crate) fn route(facts: Facts<'_>, request: &ForkRequest) -> Result<Route, Op
             None => Route::Next(Stage::Placement(image.clone())),
         },
         Stage::Placement(image) => Route::Placed(Box::new(place(&state, loads, image, request)?)),
-        Stage::NoQuorum => Route::Here,
+        Stage::NoQuorum(_) => Route::Here,
     })
 }
 
