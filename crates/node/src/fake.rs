@@ -45,6 +45,8 @@ pub struct FakeOptions {
     pub machines_max: usize,
     /// Whether each kill panics.
     pub kill_panics: bool,
+    /// Whether each request for a console times out.
+    pub console_hangs: bool,
     /// Whether the store is full.
     pub store_full: bool,
     /// Time until a remote image is fully resident.
@@ -124,6 +126,7 @@ impl FromStr for FakeOptions {
                 "end_every" => options.end_every = number,
                 "machines_max" => options.machines_max = usize::try_from(number).unwrap_or(usize::MAX),
                 "kill_panics" => options.kill_panics = number != 0,
+                "console_hangs" => options.console_hangs = number != 0,
                 "store_full" => options.store_full = number != 0,
                 "settle_ms" => options.settle = Duration::from_millis(number),
                 "machine_mib" => options.machine_bytes = number << 20,
@@ -340,6 +343,10 @@ impl Machines for FakeEngine {
     }
 
     fn console(&self, machine: MachineId) -> Result<(Vec<u8>, u64), EngineError> {
+        if self.options.console_hangs {
+            return Err(EngineError { kind: ErrorKind::Internal, message: "timed out".to_owned(), remedy: String::new() });
+        }
+
         let state = self.lock();
         state.machines.get(&machine).map(|_| (b"hello from a fake\n".to_vec(), 0)).ok_or_else(|| unknown_machine(&machine))
     }

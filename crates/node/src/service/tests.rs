@@ -495,3 +495,13 @@ fn machine_outlives_a_successor_that_another_operation_has_taken() {
     service.take_over(&guard, &old, successor.id(), history).unwrap_err();
     assert!(machines.known(guard.id()).is_some_and(|machine| machine.is_live()));
 }
+
+#[test]
+fn kill_reports_the_output_that_a_hung_worker_keeps() {
+    let (service, _directory) = service("console_hangs=1");
+    let id = first_child(&fork(&service, probe(), 1).unwrap());
+    service.machines().kill_one(id).unwrap();
+
+    let console = service.machines().known(id).unwrap().exit.unwrap().console;
+    assert_eq!(String::from_utf8_lossy(&console).trim(), "farfork: the machine's last output is lost: timed out");
+}
