@@ -10,7 +10,9 @@ use std::path::{Component, Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use agent::archive::{Accepts, Metered, Missing, Omission, attributes, unpack_stripped, write_copy};
+use agent::archive::{
+    Accepts, DIRECTORY_BITS, Metered, Missing, Omission, SET_ID_BITS, attributes, unpack_stripped, write_copy,
+};
 use agent::client::old_agents;
 use agent::protocol::{Failed, FromAgent, PIECE, ToAgent};
 use agent::sandbox::{FileOperation, FileOrder, Stat};
@@ -42,9 +44,6 @@ const METADATA_MAX: u64 = 16 << 20;
 const DIRECTORIES_MAX: usize = 1 << 20;
 /// Maximum number of skipped files that are named.
 const SKIPPED_MAX: usize = 1000;
-const SET_ID_BITS: u32 = 0o6000;
-/// The sticky and set-group-ID bits, which grant no privileges on a directory.
-const DIRECTORY_BITS: u32 = 0o3000;
 
 /// Copy files and directories to or from a machine
 ///

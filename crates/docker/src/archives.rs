@@ -81,6 +81,17 @@ pub(crate) fn for_each(mut file: &File, mut visit: impl FnMut(PathBuf, &mut Entr
     Ok(())
 }
 
+/// Checks that a guest can unpack all of a client's archive. The `tar` crate skips a pax record that has a newline.
+pub(crate) fn check_copyable(archive: &File) -> Result<()> {
+    for_each(archive, |path, entry| {
+        if entry.pax_extensions()?.into_iter().flatten().all(|record| record.is_ok()) {
+            return Ok(());
+        }
+        let path = path.display().to_string();
+        Err(Error::unsupported(format!("the newline in an extended attribute or the name of {path:.200}; use `farfork cp`")))
+    })
+}
+
 pub(crate) fn relative(path: &Path) -> Result<PathBuf> {
     if path.components().any(|part| part == Component::ParentDir) {
         return Err(Error::invalid(format!("the path {:.200} leads out of the archive", path.display().to_string())));
@@ -377,6 +388,21 @@ pub(crate) mod tests {
 
     fn packed(directory: &Path) -> File {
         pack(directory.to_owned(), "0".into(), true).unwrap().0
+    }
+
+    #[test]
+    fn attribute_that_the_guest_would_skip_is_refused() {
+        for (value, is_copyable) in [(&b"\x01\0\x0b"[..], true), (b"\x01\0\n", false), (b"a\n\nb", false)] {
+            let archive = write(|builder| {
+                let mut header = tar::Header::new_gnu();
+                header.set_size(0);
+                builder.append_pax_extensions([("SCHILY.xattr.security.capability", value)])?;
+                Ok(builder.append_data(&mut header, "ping", io::empty())?)
+            });
+
+            let error = check_copyable(&archive.unwrap()).err();
+            assert_eq!(error.map(|error| error.message.contains("ping")), (!is_copyable).then_some(true), "{value:?}");
+        }
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use agent::archive::attributes::{self, Attributes, USER};
+use agent::archive::{DIRECTORY_BITS, SET_ID_BITS};
 use agent::client::GuestError;
 use agent::protocol::{FromAgent, ToAgent};
 
@@ -233,8 +234,13 @@ pub(crate) fn add_all(kept: &mut tar::Builder<Vec<u8>>, archive: &[u8], path: &s
         omitted.extend(others.keys().map(describe));
         attributes::append(kept, &own)?;
 
-        // Clear the setuid, setgid and sticky bits, so that unpacking the archive grants no privileges.
-        header.set_mode(header.mode().unwrap_or(0o644) & 0o777);
+        // Unpacking the archive must grant no privileges.
+        let mode = header.mode().unwrap_or(0o644);
+        if !kind.is_dir() && mode & SET_ID_BITS != 0 {
+            omitted.push(format!("the set-ID bit of /{}", at.display()));
+        }
+        header.set_mode(mode & if kind.is_dir() { 0o777 | DIRECTORY_BITS } else { 0o777 });
+
         if let Some(link) = entry.link_name()? {
             let link = if kind.is_hard_link() { below_root(&link) } else { link.into_owned() };
             kept.append_link(&mut header, at, link)?;

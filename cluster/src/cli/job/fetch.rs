@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use agent::archive::{attributes, unpack_stripped};
+use agent::archive::{DIRECTORY_BITS, attributes, unpack_stripped};
 use rustix::fs::XattrFlags;
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, JoinSet};
@@ -199,6 +199,13 @@ fn unpack_with_attributes(entry: &mut tar::Entry<'_, &[u8]>, into: &Path) -> io:
     let path = unpack_stripped(entry, into, 0)?;
     let path = path.ok_or_else(|| io::Error::other("the archive names a file outside of the directory"))?;
 
+    // The guest may have put a link where it names a directory.
+    let metadata = path.symlink_metadata()?;
+    let bits = entry.header().mode()? & DIRECTORY_BITS;
+    if metadata.is_dir() && bits != 0 {
+        fs::set_permissions(&path, Permissions::from_mode(metadata.permissions().mode() | bits))?;
+    }
+
     match attributes::restore(entry, &path, attributes::USER)?.first() {
         Some(name) => {
             Err(io::Error::other(format!("{}: its extended attribute {name} cannot be set", entry.path()?.display())))
@@ -217,7 +224,7 @@ mod tests {
         let mut header = Header::new_gnu();
         header.as_old_mut().name[..path.len()].copy_from_slice(path);
         header.set_entry_type(kind);
-        header.set_mode(0o644);
+        header.set_mode(if kind.is_dir() { 0o1777 } else { 0o644 });
         header.set_size(size);
         if !link.is_empty() {
             header.set_link_name(link).unwrap();
@@ -247,6 +254,13 @@ mod tests {
         replace(&[], &into).unwrap_err();
         replace(&archive(b"new", EntryType::Regular, 3, ""), &into).unwrap_err();
         assert!(into.join("own").exists(), "the user's own directory stays");
+    }
+
+    #[test]
+    fn shared_directory_stays_sticky() {
+        let at = tempfile::tempdir().unwrap();
+        unpack(&archive(b"tmp", EntryType::Directory, 0, ""), at.path()).unwrap();
+        assert_eq!(at.path().join("tmp").metadata().unwrap().permissions().mode() & 0o1777, 0o1777);
     }
 
     #[test]

@@ -156,7 +156,7 @@ mod tests {
             entry("srv/in/b", 0o600, "b"),
             entry("srv/in/sub", 0o700, ""),
             entry("srv/in/sub/link", 0o777, "../b"),
-            entry("srv/in/sub/run", 0o750, "#!/bin/sh\n"),
+            entry("srv/in/sub/run", 0o4750, "#!/bin/sh\n"),
         ];
         assert_eq!(listed(&packed), expected);
     }

@@ -17,6 +17,11 @@ pub use pack::{Accepts, Found, Missing, Omission, Opened, Preserve, Walk, write_
 #[cfg(feature = "guest")]
 pub(crate) use steady::{Steady, read_small};
 
+/// The set-user-ID and set-group-ID bits. On a file they grant privileges, so copies to a host lack them.
+pub const SET_ID_BITS: u32 = 0o6000;
+/// The sticky and set-group-ID bits, which grant no privileges on a directory.
+pub const DIRECTORY_BITS: u32 = 0o3000;
+
 /// Unpacks one entry into a directory. Returns `false`, and does nothing, if the entry's path has a `..` component.
 ///
 /// A file gets its name only once it is complete. If it replaces a file, it takes that file's owner, where this process may set

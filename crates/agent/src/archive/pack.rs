@@ -22,7 +22,7 @@ const VIRTUAL_BYTES_MAX: u64 = 16 << 20;
 /// The properties of files that an archive keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Preserve {
-    /// Only the permissions to read, write and execute, so that the same files always give the same archive.
+    /// Only the permissions, so that the same files always give the same archive.
     Content,
     /// Permissions and modification times.
     Permissions,
@@ -271,7 +271,7 @@ impl Found {
             reduced.set_mode(metadata.mode() & 0o7777);
             reduced.set_mtime(u64::try_from(metadata.mtime()).unwrap_or(0));
         } else {
-            reduced.set_mode(if header.entry_type() == EntryType::Symlink { 0o777 } else { metadata.mode() & 0o777 });
+            reduced.set_mode(if header.entry_type() == EntryType::Symlink { 0o777 } else { metadata.mode() & 0o7777 });
             reduced.set_mtime(0);
         }
         reduced

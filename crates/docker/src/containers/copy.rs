@@ -71,7 +71,7 @@ pub(crate) async fn get(engine: &Arc<Engine>, name: &str, call: &Call, has_body:
 pub(crate) async fn put(engine: &Arc<Engine>, name: &str, mut call: Call) -> Result<Response> {
     // A client does not read a refusal before it has sent everything.
     let archive = call.archive().await?;
-    let archive = blocking(move || archives::for_each(&archive, |_, _| Ok(())).map(|()| archive)).await?;
+    let archive = blocking(move || archives::check_copyable(&archive).map(|()| archive)).await?;
     let path = path_of(&call)?;
     let keeps_owner = !call.flag("copyUIDGID");
 

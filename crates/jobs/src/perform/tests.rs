@@ -140,7 +140,7 @@ fn special_files_and_holes_beyond_the_limit_are_refused() {
         let mut header = tar::Header::new_gnu();
         header.set_path("x").unwrap();
         header.set_entry_type(kind);
-        header.set_mode(0o4755);
+        header.set_mode(0o7755);
         header.set_size(0);
         if kind == tar::EntryType::GNUSparse {
             header.as_gnu_mut().unwrap().set_real_size(size);
@@ -157,11 +157,15 @@ fn special_files_and_holes_beyond_the_limit_are_refused() {
         add_all(&mut kept, &archived(kind, 0), "/x", 1 << 20).unwrap_err();
         assert!(kept.get_ref().is_empty(), "{kind:?}");
     }
-    let mut kept = tar::Builder::new(Vec::new());
-    add_all(&mut kept, &archived(tar::EntryType::Regular, 0), "/x", 1 << 20).unwrap();
-    let bytes = kept.into_inner().unwrap();
-    let mode = tar::Archive::new(&bytes[..]).entries().unwrap().next().unwrap().unwrap().header().mode().unwrap();
-    assert_eq!(mode, 0o755);
+
+    let modes = [(tar::EntryType::Regular, 0o755, &["the set-ID bit of /x"][..]), (tar::EntryType::Directory, 0o3755, &[])];
+    for (kind, expected_mode, expected_omitted) in modes {
+        let mut kept = tar::Builder::new(Vec::new());
+        assert_eq!(add_all(&mut kept, &archived(kind, 0), "/x", 1 << 20).unwrap(), expected_omitted);
+        let bytes = kept.into_inner().unwrap();
+        let mode = tar::Archive::new(&bytes[..]).entries().unwrap().next().unwrap().unwrap().header().mode().unwrap();
+        assert_eq!(mode, expected_mode);
+    }
 }
 
 #[tokio::test]
