@@ -269,6 +269,30 @@ fn shared_units_are_not_used_for_other_or_modified_bytes() {
 }
 
 #[test]
+fn units_that_are_adopted_ahead_are_logged_and_follow_later_writes() {
+    Engine::translator(4).run(|| {
+        let code = share(hot_loop(), &run_with_log(&mut Machine::new(hot_loop())).1);
+        for value in [7, 9] {
+            let mut machine = child(hot_loop(), &code);
+            let log = memfd(BlockLog::FILE_LEN);
+            machine.cpu.log_blocks(BlockLog::map(&log).unwrap().into());
+            machine.cpu.rehearse_start();
+
+            let logged = content(&log);
+            let units = LoggedBlock::parse(&logged).filter(|block| block.is_translated());
+            assert_eq!(units.map(|block| block.address() & !0xFFF).collect::<Vec<_>>(), [CODE, CODE + 0x1000]);
+
+            // The patch of a branch arrives at this point.
+            if value != 7 {
+                machine.write(CODE + hot_loop().len() as u64 - 2, &[value]);
+            }
+            assert_eq!(run(&mut machine).0, 1000 * u64::from(value));
+            assert_eq!(machine.cpu.translated_bytes() == EXIT_STUB_BYTES, value == 7);
+        }
+    });
+}
+
+#[test]
 fn a_shared_link_is_not_followed_if_the_pages_are_mapped_differently() {
     const OTHER_PAGE: u64 = 0x30_0000;
 

@@ -234,18 +234,18 @@ impl Cpu {
         self.memory.code().fetch();
     }
 
-    /// Decodes the next block ahead of time, like a hardware prefetch. The only effect visible to the guest is on accessed bits
-    /// in its page tables. A fault is discarded, and recurs when the CPU runs.
+    /// Adopts shared code and decodes the next block ahead of time, like a hardware prefetch. The only effect visible to the guest is
+    /// on accessed bits in its page tables. A fault is discarded, and recurs when the CPU runs.
     pub fn rehearse_start(&mut self) {
         if let Some(shared) = &self.blocks.shared {
             shared.code.populate();
         }
-        if let Some(tier) = &self.tier {
-            tier.populate_shared();
-        }
+
         let event = self.event;
         self.apply_invalidations();
-        self.find_code(Wanted::Block);
+        if self.adopt_first_units().is_some() {
+            self.find_code(Wanted::Block);
+        }
         // Do not discard a `Lost` event: the host reports a lost page only once.
         if self.event != crate::cpu::Event::Lost {
             self.event = event;

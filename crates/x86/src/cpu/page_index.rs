@@ -81,6 +81,15 @@ impl<'a> PageIndex<'a> {
         self.0.first().map_or(0, |count| *count as usize)
     }
 
+    /// Returns the keys of the first `count` pages, in the order in which they were given to [`build`].
+    pub(crate) fn first_keys(self, count: usize) -> Vec<u64> {
+        let Some((page_count, rest)) = self.0.split_first() else { return Vec::new() };
+        let mut pages = rest[..2 * *page_count as usize].as_chunks::<2>().0.to_vec();
+
+        pages.sort_unstable_by_key(|[_, start]| *start);
+        pages.into_iter().take(count).map(|[key, _]| key).collect()
+    }
+
     pub(crate) fn find(self, key: u64) -> Option<Record> {
         let (count, rest) = self.0.split_first()?;
         let pages = rest[..2 * *count as usize].as_chunks::<2>().0;

@@ -4,7 +4,7 @@ use std::io;
 use std::ops::Range;
 use std::ptr;
 
-use crate::layout::{CODE, WORKSPACE_LEN};
+use crate::layout::{CODE, Mode, TLB_ENTRY_LEN, WORKSPACE_LEN, context, context_of};
 
 /// The mapping. Its data is zero at first, and takes memory only where it is used. The rest is reserved for code.
 #[derive(Debug)]
@@ -38,6 +38,18 @@ impl Workspace {
     #[inline(always)]
     pub(super) fn at<T>(&self, offset: usize) -> *mut T {
         ptr::with_exposed_provenance_mut(self.start + offset)
+    }
+
+    /// Allocates the tables that a Linux guest uses all over: the kernel's TLB and both jump tables. Each of their pages would
+    /// otherwise cost two faults, since it is read before it is written.
+    pub(crate) fn populate_dense_tables(&self) {
+        let tlb = (Mode::Kernel, 0..Mode::Kernel.tlb_entries() * TLB_ENTRY_LEN);
+        let jump_tables = Mode::ALL.map(|mode| (mode, context::JUMP_TABLE as usize..context::RETURN_TABLE as usize));
+
+        for (mode, table) in jump_tables.into_iter().chain([tlb]) {
+            // SAFETY: the advice changes no content. The pages are still allocated on demand if it fails.
+            unsafe { libc::madvise(self.at(context_of(mode) + table.start), table.len(), libc::MADV_POPULATE_WRITE) };
+        }
     }
 
     /// Frees the pages in a range of offsets. Data is zero afterwards.

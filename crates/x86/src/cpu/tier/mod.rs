@@ -35,7 +35,7 @@ use crate::instructions::rflags;
 use crate::layout::{Link, Mode, Position, SHARED_SLOTS, Site, Slot, Stop};
 use crate::sys::native::{Guest, NativeCode, Start, Vectors};
 use crate::sys::regs::Reg;
-use crate::translator::Target;
+use crate::translator::{BlockStart, Target};
 
 /// Number of code pages and mappings at which all are dropped.
 const PAGES_MAX: usize = 32 << 10;
@@ -232,7 +232,7 @@ impl Cpu {
         };
 
         if !self.tier().pages.get(number).is_checked {
-            self.adopt_shared_unit(number)?;
+            self.adopt_shared_unit(number, BlockStart { offset: self.rip as u16 & 0xFFF, is_entry: true })?;
         }
 
         let Some(Entry { position: entry, is_interpreted }) = self.find_entry(number) else {

@@ -213,21 +213,33 @@ impl CodePages {
         (next.global || !self.global.contains_key(&linear)) && (!next.is_large || self.large_regions.contains(&next_region))
     }
 
+    /// Makes room for `count` more pages.
+    pub(super) fn reserve(&mut self, count: usize) {
+        self.pages.reserve(count);
+        self.by_physical.reserve(count);
+        self.global.reserve(count);
+    }
+
+    /// Returns a guest-physical page, and adds it if it is new.
+    pub(super) fn find_or_add(&mut self, physical: PageKey) -> PageNumber {
+        let new = match self.by_physical.entry(physical) {
+            Entry::Occupied(known) => return *known.get(),
+            Entry::Vacant(new) => new,
+        };
+
+        let number = self.free.pop().unwrap_or(PageNumber(self.pages.len() as u32));
+        let invalidations = self.invalidations.remove(&physical).unwrap_or(0);
+        let page = CodePage { invalidations, ..CodePage::new(physical) };
+        match self.pages.get_mut(number.0 as usize) {
+            Some(free) => *free = page,
+            None => self.pages.push(page),
+        }
+        *new.insert(number)
+    }
+
     /// Records the result of a page walk.
     pub(super) fn map(&mut self, linear: PageKey, physical: PageKey, mapping: Mapping) -> PageNumber {
-        let number = match self.by_physical.entry(physical) {
-            Entry::Occupied(known) => *known.get(),
-            Entry::Vacant(new) => {
-                let number = self.free.pop().unwrap_or(PageNumber(self.pages.len() as u32));
-                let invalidations = self.invalidations.remove(&physical).unwrap_or(0);
-                let page = CodePage { invalidations, ..CodePage::new(physical) };
-                match self.pages.get_mut(number.0 as usize) {
-                    Some(free) => *free = page,
-                    None => self.pages.push(page),
-                }
-                *new.insert(number)
-            }
-        };
+        let number = self.find_or_add(physical);
 
         let (table, other) =
             if mapping.global { (&mut self.global, &mut self.local) } else { (&mut self.local, &mut self.global) };

@@ -26,6 +26,9 @@ const IS_LOGGED: u64 = 1 << 32;
 const IS_ENTRY: u64 = 1 << 33;
 const IS_INTERPRETED: u64 = 1 << 34;
 
+/// Number of units that a CPU adopts before it runs. A Linux guest needs about as many until it has its identity.
+const FIRST_UNITS: usize = 512;
+
 /// The detail of a page in the index.
 #[derive(Clone, Debug)]
 struct UnitDetail {
@@ -188,10 +191,6 @@ impl super::Tier {
         self.has_shared = mapped.is_ok();
         mapped
     }
-
-    pub(crate) fn populate_shared(&self) {
-        self.code.populate_shared();
-    }
 }
 
 impl Cpu {
@@ -213,9 +212,44 @@ impl Cpu {
         Some(self.unit_index().find(content_key(&bytes)))
     }
 
-    /// Gives a page without units its shared unit, if there is one for the same bytes. Returns `None` if the page is unavailable.
+    /// Adopts the kernel's units that children run first, so that a fork does not wait for that. Returns `None` if a page is
+    /// unavailable.
+    pub(crate) fn adopt_first_units(&mut self) -> Option<()> {
+        if !self.tier.as_ref().is_some_and(|tier| tier.has_shared) {
+            return Some(());
+        }
+        let keys = self.unit_index().first_keys(FIRST_UNITS);
+
+        let tier = self.tier();
+        tier.code.populate_shared();
+        // A guest with less code leaves most of these tables unused.
+        if keys.len() == FIRST_UNITS {
+            tier.pages.reserve(2 * FIRST_UNITS);
+            self.workspace.populate_dense_tables();
+        }
+
+        // Adopting needs a response from the other CPUs, which have not started yet.
+        if self.memory.code().is_multiprocessor() {
+            return Some(());
+        }
+
+        // The keys of user code are odd, and do not say where it is.
+        for address in keys.into_iter().filter(|key| key & 1 == 0) {
+            let blocks = self.unit_index().find(address).expect("the key is in the index").blocks;
+            let first = self.shared_block_starts(blocks).next().expect("a unit has a block");
+
+            let number = self.tier().pages.find_or_add(PageKey::new(address, Mode::Kernel));
+            if !self.tier().pages.get(number).is_checked {
+                self.adopt_shared_unit(number, first)?;
+            }
+        }
+        Some(())
+    }
+
+    /// Gives a page without units its shared unit, if there is one for the same bytes, and logs the use of `block`. Returns `None`
+    /// if the page is unavailable.
     #[inline(never)]
-    pub(super) fn adopt_shared_unit(&mut self, number: PageNumber) -> Option<()> {
+    pub(super) fn adopt_shared_unit(&mut self, number: PageNumber, block: BlockStart) -> Option<()> {
         let key = self.tier().pages.get(number).key;
         let record = self.find_shared_unit(key)?.map(|record| (UnitDetail::from_bits(record.detail), record));
         let tier = self.tier();
@@ -254,7 +288,8 @@ impl Cpu {
         page.units = 1;
 
         // This tells the node that the unit is still in use.
-        self.log_block(key.address() | self.rip & 0xFFF, BlockKind::Translated { mode: key.mode(), is_entry: true });
+        let kind = BlockKind::Translated { mode: key.mode(), is_entry: block.is_entry };
+        self.log_block(key.address() | u64::from(block.offset), kind);
         Some(())
     }
 
