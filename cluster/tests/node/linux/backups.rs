@@ -228,9 +228,10 @@ fn real_volumes_and_snapshots_that_mount_them_leave_their_cluster() {
     // An image keeps the program, whatever happens in its machines later.
     let branched = node.json(&["branch", &keyed]);
     node.json(&["kill", &only_child(&branched)]);
-    sh(node, &keyed, "killall -9 sleep");
+    sh(node, &keyed, "killall -9 sleep; mv /run/farfork-variables /run/aside");
     let held = node.cli(&["image", "save", branched["image"]["id"].as_str().unwrap(), "late"]);
     assert!(held.code == Some(2) && held.err.contains("(sleep) holds KEY"), "{held:?}");
+    sh(node, &keyed, "mv /run/aside /run/farfork-variables");
 
     let resized = node.cli(&["fork", "keyed", "--ram", "96MiB"]);
     assert!(resized.code != Some(0) && resized.err.contains("/dev/shm/note"), "{resized:?}");

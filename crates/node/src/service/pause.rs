@@ -23,7 +23,7 @@ impl Service {
         let image = self.freeze_to_save(id, expected)?;
 
         if !allows_variables {
-            self.check_variables_unheld(&image).inspect_err(|_| self.discard_image(&image))?;
+            self.check_new_image(&image).inspect_err(|_| self.discard_image(&image))?;
         }
         self.save_frozen(&image, |_| name.clone())?;
         self.images.image(&image.facts.id.to_string())

@@ -46,13 +46,13 @@ impl Service {
     /// # Errors
     /// [`NodeError::VariablesHeld`] if one does, or another error if the child cannot be started or its agent does not respond.
     pub fn check_variables_unheld(&self, image: &Image) -> Result<(), NodeError> {
+        // Without an agent, a machine has no variables. A template has been checked when it was made.
+        if image.facts.class.devices() == Devices::None || is_template(image) {
+            return Ok(());
+        }
         let machine = match image.origin {
-            // Without an agent, a machine has no variables.
-            _ if image.facts.class.devices() == Devices::None => return Ok(()),
-            Origin::Guest(_) | Origin::Template | Origin::Store => return Ok(()),
-            Origin::Machine(id) if self.machines.lacks_variables(id) => return Ok(()),
             Origin::Machine(id) => format!("machine {id}"),
-            Origin::Remote => format!("the machine of image {}", image.facts.id),
+            _ => format!("the machine of image {}", image.facts.id),
         };
 
         let from = ForkFrom::Image(image.facts.id.to_string());
@@ -69,10 +69,19 @@ impl Service {
             Err(error) => Err(guest_error("looking for the machine's variables", &error, &[]).into()),
         }
     }
+
+    /// Like [`Self::check_variables_unheld`], for an image that has just been frozen. It needs no child if its machine has no
+    /// variables, since a machine gets them only when it is forked.
+    pub(super) fn check_new_image(&self, image: &Image) -> Result<(), NodeError> {
+        match image.origin {
+            Origin::Machine(id) if self.machines.lacks_variables(id) => Ok(()),
+            _ => self.check_variables_unheld(image),
+        }
+    }
 }
 
 impl Machines {
-    /// Returns whether a machine runs, and has no variables. It gets them only when it is forked, so its images have none either.
+    /// Returns whether a machine runs, and its agent reports no variables.
     fn lacks_variables(&self, id: MachineId) -> bool {
         let file = self.greet_agent(id, TIMEOUT).and_then(|mut client| read_variables(&mut client));
         file.is_ok_and(|file| given_variables(&file).is_empty())
@@ -127,11 +136,14 @@ impl Machines {
     }
 }
 
+fn is_template(image: &Image) -> bool {
+    image.name.as_ref().is_some_and(|name| Kind::of(&name.name).is_template())
+}
+
 /// Returns whether children continue the work of a machine, as those of a branch, a checkpoint, a resume or a move do.
 fn continues_machine(image: &Image, spec: &ForkSpec) -> bool {
     let settings = &spec.settings;
-    let is_template = image.name.as_ref().is_some_and(|name| Kind::of(&name.name).is_template());
-    let is_branch = matches!(spec.from, ForkFrom::Machine(_)) || image.inheritance.is_some() && !is_template;
+    let is_branch = matches!(spec.from, ForkFrom::Machine(_)) || image.inheritance.is_some() && !is_template(image);
     let is_of_checkpoint = settings.is_of_checkpoint || settings.inheritance.is_some();
 
     is_branch || is_of_checkpoint || settings.was.is_some() || settings.is_replacement || settings.is_inspection()
