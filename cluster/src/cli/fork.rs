@@ -262,10 +262,10 @@ async fn send(request: ForkRequest, context: &Context) -> Result<Parsed<ForkAnsw
         result.as_ref().is_err_and(|error| error.body().is_one_of(codes))
     };
     let forked = context.client.fork(&request).await;
+    // A machine of this node can be branched without a quorum.
+    let lacks_template = is_unknown(&forked, &[ErrorCode::UnknownTemplate, ErrorCode::NoQuorum]);
     match &request.from {
-        ForkSource::Template(name)
-            if can_branch && is_machine_name(name) && is_unknown(&forked, &[ErrorCode::UnknownTemplate]) =>
-        {
+        ForkSource::Template(name) if can_branch && is_machine_name(name) && lacks_template => {
             if is_machine(name, context).await { branch(name).await } else { forked }
         }
         _ => forked,

@@ -114,6 +114,7 @@ fn minority_reports_no_quorum_and_majority_continues() {
         return println!("skipped: networks are cut in namespaces, which takes root");
     }
     cluster.template(0, "warm");
+    cluster.node(0).json(&["fork", "warm", "--name", "named", "--on", "node-0"]);
     for is_leader in [true, false] {
         let leader = cluster.leader(0).unwrap();
         let cut = if is_leader { leader } else { (leader + 1) % 3 };
@@ -132,6 +133,7 @@ fn minority_reports_no_quorum_and_majority_continues() {
         // Local templates can be forked without a quorum.
         if cut == 0 {
             assert_eq!(cluster.node(0).cli(&["fork", "warm"]).code, Some(0));
+            assert_eq!(cluster.node(0).cli(&["fork", "named"]).code, Some(0));
         }
         // The majority may have built a template since.
         for command in [&["fork"][..], &["template", "show"]].into_iter().filter(|_| is_leader) {
