@@ -378,6 +378,9 @@ pub enum Phase {
 /// The part of the identity step `connections` that resets those to other members of private networks. The copy of a group's
 /// member lists it in [`Identity::without`], since its peers are copied with it.
 pub const MEMBER_CONNECTIONS: &str = "member-connections";
+/// The wait for [`ToAgent::Go`]. If [`Identity::without`] lists it and no step fails, the agent opens the gate itself, and reports
+/// that as a last step of this name. Otherwise the host must still send `Go`, which the agent of an earlier template needs.
+pub const WAIT_FOR_GO: &str = "wait-for-go";
 
 /// Values that the host sends to a newly forked machine to make it distinct from its parent and siblings.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -162,7 +162,9 @@ fn start(guest: &Guest, program: &Exec, isolation: &Isolation) -> io::Result<Run
     }
     let pipe = || {
         let (reader, writer) = io::pipe()?;
-        rustix::fs::fchown(&reader, owner, None)?;
+        if owner.is_some() {
+            rustix::fs::fchown(&reader, owner, None)?;
+        }
         Ok::<_, io::Error>((reader, writer))
     };
     let ((output, its_output), (errors, its_errors)) = (pipe()?, pipe()?);

@@ -11,7 +11,8 @@ use super::volumes::Fill;
 use super::{Guest, build, commands, compare, entries, etc, exec, files, gate, identity, log, ports, programs, workload};
 use crate::compare::CompareRequest;
 use crate::protocol::{
-    FrameError, FromAgent, LONG_MAX, Phase, REVISION, ToAgent, VERSION, decode, receive, receive_pieces, send,
+    FrameError, FromAgent, LONG_MAX, Outcome, Phase, REVISION, STEPS_MAX, Step, ToAgent, VERSION, WAIT_FOR_GO, decode, receive,
+    receive_pieces, send,
 };
 use crate::sandbox::FileOrder;
 
@@ -98,7 +99,16 @@ fn serve_one<'a>(
         ToAgent::Hello { .. } => send(stream, &FromAgent::Hello { version: REVISION, phase: guest.phase() }),
         ToAgent::Identity(new) => {
             guest.trust.remove_unless_for(new.id);
-            send(stream, &FromAgent::Ready(identity::apply(guest, &new)))
+            let mut steps = identity::apply(guest, &new);
+
+            let may_open = guest.phase() == Phase::Ready && new.without.iter().any(|step| step == WAIT_FOR_GO);
+            if may_open && steps.len() < STEPS_MAX {
+                if let Err(error) = gate::open(guest) {
+                    return send(stream, &failed("opening the gate", &error));
+                }
+                steps.push(Step { name: WAIT_FOR_GO.to_owned(), took_us: 0, outcome: Outcome::Done });
+            }
+            send(stream, &FromAgent::Ready(steps))
         }
         ToAgent::Go => respond(stream, gate::open(guest)),
         ToAgent::Gate(rules) => match guest.trust.remove().and_then(|()| gate::close(guest, rules)) {

@@ -12,7 +12,9 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use agent::compare::CompareRequest;
-use agent::protocol::{Exec, FromAgent, Identity, MEMBER_CONNECTIONS, Outcome, Phase, STEPS_MAX, Step, TEXT_MAX, ToAgent};
+use agent::protocol::{
+    Exec, FromAgent, Identity, MEMBER_CONNECTIONS, Outcome, Phase, STEPS_MAX, Step, TEXT_MAX, ToAgent, WAIT_FOR_GO,
+};
 use network::{GuestId, Link};
 use serde::{Deserialize, Serialize};
 use types::{Guard, MachineId};
@@ -271,14 +273,13 @@ pub(crate) fn update(
 /// Stops the processes of a child that exists only so that its files can be read. It gets no identity.
 ///
 /// # Errors
-/// [`AgentError`] if the exchange fails, or the agent cannot compare files.
+/// [`AgentError`] if the exchange fails.
 pub fn stop(stream: UnixStream, reconnect: Reconnect<'_>, id: MachineId, since: Instant) -> Result<Readiness, AgentError> {
     let mut client = greet(stream, reconnect, TIMEOUT)?;
-    if !client.capabilities()?.compare {
-        let message = "the guest's agent is from an older farfork version: rebuild the template (make guest)".to_owned();
-        return Err(AgentError::Failed(agent::protocol::Failed { message, errno: 0 }));
+    // A diff refuses an agent that cannot do this, but the check of a snapshot's variables can do without.
+    if client.capabilities()?.compare {
+        client.request_done(&ToAgent::Compare(CompareRequest::Stop))?;
     }
-    client.request_done(&ToAgent::Compare(CompareRequest::Stop))?;
     Ok(Readiness { after: since.elapsed(), link: None, was_gated: true, hostname: hostname(id), steps: Vec::new() })
 }
 
@@ -304,9 +305,12 @@ fn send_identity(
     without: &[String],
     since: Instant,
 ) -> Result<Readiness, AgentError> {
-    client.send_all(&[identity_message(subject, link, without)])?;
-    let readiness = receive_report(&mut client, subject, link, since)?;
-    if readiness.was_gated {
+    let without = [without, &[WAIT_FOR_GO.to_owned()]].concat();
+    client.send_all(&[identity_message(subject, link, &without)])?;
+    let mut readiness = receive_report(&mut client, subject, link, since)?;
+
+    let is_open = readiness.steps.pop_if(|step| step.name == WAIT_FOR_GO).is_some();
+    if readiness.was_gated && !is_open {
         client.request_done(&ToAgent::Go)?;
     }
     Ok(Readiness { after: since.elapsed(), ..readiness })
@@ -425,6 +429,26 @@ mod tests {
         let (stream, _) = UnixStream::pair().unwrap();
         let steps = resume(stream, &|| None, id().into(), None, Instant::now()).steps;
         assert!(matches!(&steps[0].outcome, Outcome::Skipped(why) if why.contains("no agent")), "{steps:?}");
+    }
+
+    #[test]
+    fn gate_is_opened_once_by_the_agent_or_by_the_node() {
+        for opens_gate in [true, false] {
+            let (ours, mut its) = UnixStream::pair().unwrap();
+            let agent = std::thread::spawn(move || {
+                receive::<ToAgent>(&mut its).unwrap();
+                send(&mut its, &FromAgent::Hello { version: VERSION, phase: Phase::Gated }).unwrap();
+                let ToAgent::Identity(identity) = receive(&mut its).unwrap() else { panic!("no identity") };
+                let names = identity.without.into_iter().filter(|_| opens_gate);
+                let steps = names.map(|name| Step { name, took_us: 0, outcome: Outcome::Done }).collect();
+                send(&mut its, &FromAgent::Ready(steps)).unwrap();
+
+                matches!(receive(&mut its), Ok(ToAgent::Go)) && send(&mut its, &FromAgent::Done).is_ok()
+            });
+
+            let readiness = assign(ours, &|| None, id(), None, Fork { since: Instant::now(), children: 1 }).unwrap();
+            assert_eq!((readiness.steps, agent.join().unwrap()), (Vec::new(), !opens_gate));
+        }
     }
 
     #[test]

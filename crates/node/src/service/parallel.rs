@@ -13,7 +13,8 @@ pub(super) fn in_parallel<I: Sync, T: Send>(items: &[I], work: impl Fn(&I) -> T 
     if items.len() <= 1 {
         return items.iter().map(work).collect();
     }
-    let (cpus, next) = (std::thread::available_parallelism().map_or(1, usize::from), AtomicUsize::new(0));
+    let cpus = crate::cores::count();
+    let next = AtomicUsize::new(0);
     let take = || {
         let index = next.fetch_add(1, Ordering::Relaxed);
         Some((index, work(items.get(index)?)))
