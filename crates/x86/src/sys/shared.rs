@@ -168,6 +168,7 @@ impl Cpu {
         if let Some(tier) = &mut self.tier {
             // SAFETY: the key shows that the units were translated for a CPU like this one, and the file does not change.
             tier.use_shared(|code| unsafe { code.map_shared(file, UNITS_AT, units_len) })?;
+            self.allocate_for_shared_units();
         }
         Ok(true)
     }

@@ -212,6 +212,14 @@ impl Cpu {
         Some(self.unit_index().find(content_key(&bytes)))
     }
 
+    /// Allocates the tables that the first CPU is about to fill, if the shared code shows that the guest runs that much.
+    pub(crate) fn allocate_for_shared_units(&mut self) {
+        if self.index == 0 && self.unit_index().page_count() >= FIRST_UNITS {
+            self.tier().pages.reserve(2 * FIRST_UNITS);
+            self.workspace.populate_dense_tables();
+        }
+    }
+
     /// Adopts the kernel's units that children run first, so that a fork does not wait for that. Returns `None` if a page is
     /// unavailable.
     pub(crate) fn adopt_first_units(&mut self) -> Option<()> {
@@ -219,14 +227,7 @@ impl Cpu {
             return Some(());
         }
         let keys = self.unit_index().first_keys(FIRST_UNITS);
-
-        let tier = self.tier();
-        tier.code.populate_shared();
-        // A guest with less code leaves most of these tables unused.
-        if keys.len() == FIRST_UNITS {
-            tier.pages.reserve(2 * FIRST_UNITS);
-            self.workspace.populate_dense_tables();
-        }
+        self.tier().code.populate_shared();
 
         // Adopting needs a response from the other CPUs, which have not started yet.
         if self.memory.code().is_multiprocessor() {
