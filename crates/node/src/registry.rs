@@ -36,6 +36,7 @@ pub use accounts::{Metered, Totals, visible_labels};
 use api::ShortId;
 pub use entries::{Exit, Image, Machine, Origin, Start};
 pub use guard::MachineGuard;
+pub(crate) use lifetimes::EXPIRED;
 pub(crate) use series::Series;
 
 /// Maximum number of ended machines that are remembered.
@@ -128,7 +129,7 @@ impl Registry {
             *early = Some(ended.clone());
             return false;
         }
-        inner.claim(id).is_some()
+        inner.claim(id, Some(ended)).is_some()
     }
 
     /// Claims a running machine, which gives the caller the exclusive right and the duty to kill or reap it.
@@ -138,6 +139,13 @@ impl Registry {
     pub fn claim(&self, id: MachineId) -> Result<MachineId, NodeError> {
         self.lock().claimable(id)?.is_claimed = true;
         Ok(id)
+    }
+
+    /// Like [`Registry::claim`], for a caller that is going to record this end.
+    pub(crate) fn claim_for(&self, id: MachineId, end: &Ended) -> Result<MachineId, NodeError> {
+        let mut inner = self.lock();
+        inner.claimable(id)?;
+        Ok(inner.claim(id, Some(end)).expect("the machine is live"))
     }
 
     /// Like [`Registry::claim`], for a client's request. Clients take "has ended" for a success, so a machine that is only
@@ -159,7 +167,7 @@ impl Registry {
     pub fn claim_all(&self) -> Vec<MachineId> {
         let mut inner = self.lock();
         let ids: Vec<MachineId> = inner.machines.keys().copied().collect();
-        ids.into_iter().filter_map(|id| inner.claim(id)).collect()
+        ids.into_iter().filter_map(|id| inner.claim(id, None)).collect()
     }
 
     /// Undoes [`Registry::claim`], so that the machine counts as running again. Does nothing if the machine has ended.
@@ -169,6 +177,7 @@ impl Registry {
             && machine.is_claimed
         {
             machine.is_claimed = false;
+            machine.claimed_end = None;
             machine.is_killed_on_request = false;
             let ends = machine.ends;
             inner.expect_end(ends);
@@ -187,6 +196,7 @@ impl Registry {
         }
         machine.lifecycle = lifecycle;
         machine.is_claimed = false;
+        machine.claimed_end = None;
         machine.exit = Some(Exit { ended, at: identity::clock::wall(), console, console_dropped_bytes });
         machine.published = Arc::default();
         let claim_bytes = machine.claim_bytes;
@@ -456,16 +466,18 @@ impl Inner {
         self.next_end = [self.next_end, ends].into_iter().flatten().min();
     }
 
-    fn claim(&mut self, id: MachineId) -> Option<MachineId> {
-        let machine = self.machines.get_mut(&id)?;
-        let is_live = machine.is_live();
-        machine.is_claimed |= is_live;
-        is_live.then_some(id)
+    fn claim(&mut self, id: MachineId, end: Option<&Ended>) -> Option<MachineId> {
+        let machine = self.machines.get_mut(&id).filter(|machine| machine.is_live())?;
+        machine.is_claimed = true;
+        machine.claimed_end = end.cloned().map(Arc::new);
+        Some(id)
     }
 
     fn ended_error(&self, id: MachineId) -> NodeError {
-        let (reason, detail) = match self.machines.get(&id).and_then(|machine| machine.exit.as_ref()) {
-            Some(Exit { ended, .. }) => (ended.reason, ended.detail.clone()),
+        let machine = self.machines.get(&id);
+        let recorded = machine.and_then(|machine| machine.exit.as_ref()).map(|exit| &exit.ended);
+        let (reason, detail) = match recorded.or_else(|| machine?.claimed_end.as_deref()) {
+            Some(ended) => (ended.reason, ended.detail.clone()),
             None => (Reason::Killed, "it is being stopped right now".to_owned()),
         };
         NodeError::Ended { id: id.to_string(), reason, detail }

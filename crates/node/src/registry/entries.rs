@@ -85,6 +85,8 @@ pub struct Machine {
     pub is_stopped: bool,
     /// Whether a caller is killing or reaping the machine.
     pub is_claimed: bool,
+    /// The end that this caller is about to record, unless it is a plain kill. Clients may ask for the reason before that.
+    pub claimed_end: Option<Arc<Ended>>,
     /// Whether a client has asked for the kill, so that no earlier state of the machine may continue.
     pub is_killed_on_request: bool,
     /// Whether the machine is about to take the ID of another, which is being killed. It cannot be claimed meanwhile.

@@ -4,10 +4,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use api::wire::{AtEnd, Lifecycle};
-use types::MachineId;
+use types::{MachineId, Reason};
 
 use super::{Machine, MachineGuard, Registry};
+use crate::engine::Ended;
 use crate::error::NodeError;
+
+/// The detail of the end of a machine that has expired.
+pub(crate) const EXPIRED: &str = "its lifetime expired";
 
 impl Registry {
     /// Updates the entry of a running machine.
@@ -56,6 +60,7 @@ impl Registry {
                 _ if self.locks.is_in_use(*id) => {}
                 AtEnd::Kill => {
                     machine.is_claimed = true;
+                    machine.claimed_end = Some(Arc::new(Ended { reason: Reason::Killed, detail: EXPIRED.to_owned() }));
                     claimed.push(*id);
                     continue;
                 }

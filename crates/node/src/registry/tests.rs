@@ -47,6 +47,7 @@ fn machine(id: MachineId) -> Machine {
         lifecycle: Lifecycle::Running,
         is_stopped: false,
         is_claimed: false,
+        claimed_end: None,
         is_killed_on_request: false,
         is_successor: false,
         exit: None,
@@ -70,6 +71,29 @@ fn exit_reported_before_registration_is_kept() {
     assert_eq!(registry.started(machine(id(2))), None);
     assert!(registry.report_exit(id(2), &guest_exit()));
     assert!(!registry.report_exit(id(3), &guest_exit()), "unknown machine");
+}
+
+#[test]
+fn machine_that_is_being_ended_already_reports_the_cause() {
+    type Claim = fn(&Registry) -> bool;
+    let now = Instant::now();
+    let claims: [(Claim, &str); 3] = [
+        (|registry| registry.report_exit(id(1), &guest_exit()), "test exit"),
+        (|registry| registry.claim_for(id(1), &guest_exit()).is_ok(), "test exit"),
+        (|registry| registry.claim_overdue(Instant::now()) == [id(1)], "its lifetime expired"),
+    ];
+
+    for (claim, cause) in claims {
+        let registry = Registry::default();
+        let error = || registry.running_machine(id(1)).unwrap_err().to_string();
+        assert_eq!(registry.started(Machine { ends: Some(now), ..machine(id(1)) }), None);
+        assert!(claim(&registry));
+        assert!(error().contains(cause), "{}", error());
+
+        registry.release_claim(id(1));
+        registry.claim(id(1)).unwrap();
+        assert!(!error().contains(cause), "{}", error());
+    }
 }
 
 #[test]

@@ -315,6 +315,7 @@ impl Machines {
             lifecycle: spec.settings.lifecycle(),
             is_stopped: false,
             is_claimed: false,
+            claimed_end: None,
             is_killed_on_request: false,
             is_successor: false,
             exit: None,

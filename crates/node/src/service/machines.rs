@@ -23,7 +23,7 @@ use super::{Outcome, batch_outcome, in_parallel};
 use crate::engine::{Ended, Engine, EngineError, ErrorKind, Expected, Freeze, ImageFacts, Residency, Usage};
 use crate::error::NodeError;
 use crate::metrics;
-use crate::registry::{Machine, MachineGuard, Registry};
+use crate::registry::{EXPIRED, Machine, MachineGuard, Registry};
 use network::Rules;
 
 /// Interval at which the reaper checks for shutdown and for expired lifetimes.
@@ -293,7 +293,6 @@ impl Machines {
     }
 
     pub(super) fn end_overdue(self: &Arc<Self>, now: Instant) {
-        const EXPIRED: &str = "its lifetime expired";
         let end = |machines: &Self, id: MachineId, why: &str| match machines.end_claimed(id, why) {
             Ok(()) => tracing::info!(machine = %id, "killed a machine whose lifetime expired"),
             Err(error) => tracing::warn!(machine = %id, %error, "cannot kill a machine whose lifetime expired"),

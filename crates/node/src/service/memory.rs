@@ -412,8 +412,6 @@ impl Machines {
     fn kill_for_memory(&self, excess_bytes: u64, limit_bytes: u64, spared: &HashSet<MachineId>) {
         let victims = self.accounts().victims(excess_bytes, spared);
         for (id, machine) in victims {
-            // Skip machines that are already being killed.
-            let Ok(id) = self.registry.claim(id) else { continue };
             let hint = if machine.is_task {
                 "; give the job that much memory with --memory-limit, or lower --max-parallel"
             } else {
@@ -426,7 +424,12 @@ impl Machines {
             );
             // Do not report a task as out of memory, because such a task is not retried. It may fit later or on another node.
             let reason = if machine.is_task { Reason::RamUnavailable } else { Reason::Oom };
-            self.reap_claimed(id, Ended { reason, detail });
+            let ended = Ended { reason, detail };
+
+            // Skip machines that are already being killed.
+            if self.registry.claim_for(id, &ended).is_ok() {
+                self.reap_claimed(id, ended);
+            }
         }
     }
 
