@@ -257,7 +257,7 @@ impl Images {
         self.quotas.check_storage_quota(&tenant).await?;
         let full_name = FullName { tenant, name: name.clone() };
         let saving = self.templates.make_template(&full_name, move |service| {
-            service.check_variables_unheld(&service.images().image(&id)?.image)?;
+            service.machines().check_variables_unheld(&service.images().image(&id)?.image)?;
             service.images().save(&id, &name)
         });
         let saved = saving.await?;

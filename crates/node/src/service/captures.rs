@@ -81,7 +81,7 @@ impl Service {
     /// machine's variables.
     pub fn save_capture(&self, capture: &Capture, name: &FullName, allows_variables: bool) -> Result<(), NodeError> {
         if !allows_variables {
-            self.check_new_image(&capture.0)?;
+            self.machines.check_new_image(&capture.0)?;
         }
         self.images.digest_of(capture.image())?;
         self.images.save(&capture.image().to_string(), &name.name).map(drop)

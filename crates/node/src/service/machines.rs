@@ -390,6 +390,24 @@ impl Machines {
         Ok(())
     }
 
+    /// Kills a machine and removes its entry. Returns the entry if something else had ended the machine.
+    pub(super) fn unregister(&self, id: MachineId) -> Option<Machine> {
+        let mut was_killed_here = false;
+        loop {
+            if let Ok(id) = self.registry.claim(id) {
+                self.registry.leave_silently(id);
+                was_killed_here = self.end_claimed(id, "it was paused").is_ok();
+            }
+            let machine = self.known(id)?;
+            if machine.exit.is_some() {
+                self.registry.forget_ended(id);
+                return (!was_killed_here).then_some(machine);
+            }
+            // Another thread is already ending the machine. Wait for that thread to finish.
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    }
+
     /// Cleans up after a machine and records its exit. The caller must hold the machine's claim in the registry.
     pub(super) fn reap_claimed(&self, id: MachineId, ended: Ended) {
         tracing::info!(machine = %id, reason = %ended.reason, detail = ended.detail, "machine ended");

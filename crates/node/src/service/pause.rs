@@ -1,7 +1,5 @@
 //! Saves machines to disk, either as a snapshot or in order to pause them.
 
-use std::time::Duration;
-
 use control::catalog::{Kind, names};
 use control::state::ImageKey;
 use types::{FullName, MachineId, Reason};
@@ -9,7 +7,7 @@ use types::{FullName, MachineId, Reason};
 use super::{ImageView, Service};
 use crate::engine::Expected;
 use crate::error::NodeError;
-use crate::registry::{Image, Machine, MachineGuard, Origin};
+use crate::registry::{Image, MachineGuard, Origin};
 
 impl Service {
     /// Saves a snapshot of a running machine under a name. The machine keeps running.
@@ -23,7 +21,7 @@ impl Service {
         let image = self.freeze_to_save(id, expected)?;
 
         if !allows_variables {
-            self.check_new_image(&image).inspect_err(|_| self.discard_image(&image))?;
+            self.machines.check_new_image(&image).inspect_err(|_| self.discard_image(&image))?;
         }
         self.save_frozen(&image, |_| name.clone())?;
         self.images.image(&image.facts.id.to_string())
@@ -63,30 +61,12 @@ impl Service {
 
     /// Like [`Self::leave`], for a machine whose resume or arrival has failed. Returns whether a client has killed it meanwhile.
     pub fn abandon(&self, guard: &MachineGuard) -> bool {
-        self.unregister(guard.id()).is_some_and(|machine| machine.is_killed_on_request)
+        self.machines.unregister(guard.id()).is_some_and(|machine| machine.is_killed_on_request)
     }
 
     /// Like [`Self::leave`], for a child whose ID no client was given.
     pub(super) fn discard(&self, id: MachineId) -> Option<Reason> {
-        Some(self.unregister(id)?.exit?.ended.reason)
-    }
-
-    /// Kills a machine and removes its entry. Returns the entry if something else had ended the machine.
-    fn unregister(&self, id: MachineId) -> Option<Machine> {
-        let mut was_killed_here = false;
-        loop {
-            if let Ok(id) = self.machines.registry.claim(id) {
-                self.machines.registry.leave_silently(id);
-                was_killed_here = self.machines.end_claimed(id, "it was paused").is_ok();
-            }
-            let machine = self.machines.known(id)?;
-            if machine.exit.is_some() {
-                self.machines.registry.forget_ended(id);
-                return (!was_killed_here).then_some(machine);
-            }
-            // Another thread is already ending the machine. Wait for that thread to finish.
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        Some(self.machines.unregister(id)?.exit?.ended.reason)
     }
 
     /// Verifies the data that a paused machine does not share with its template, and repairs it from other copies. Those copies

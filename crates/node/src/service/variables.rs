@@ -16,8 +16,8 @@ use types::MachineId;
 use vm::class::Devices;
 
 use super::fork::{ForkFrom, ForkSpec};
+use super::in_parallel;
 use super::machines::Machines;
-use super::{Service, in_parallel};
 use crate::error::NodeError;
 use crate::guest::blocking::{AgentError, BlockingClient, unexpected};
 use crate::guest::guest_error;
@@ -38,7 +38,7 @@ const CA_VARIABLES: [&str; 7] = [
 /// Maximum number of variables that an error names.
 const NAMES_MAX: usize = 3;
 
-impl Service {
+impl Machines {
     /// Checks that no program in an image holds its machine's variables, which the forks of a snapshot could read from that program.
     ///
     /// Programs start and exit in the machine at any time, so the check looks into a stopped child of the image.
@@ -58,11 +58,11 @@ impl Service {
         let from = ForkFrom::Image(image.facts.id.to_string());
         let settings = MachineSettings { purpose: Purpose::Inspection, ..MachineSettings::default() };
         let spec = ForkSpec { from, count: 1, limit_bytes: None, verify: false, network: false, tenant: None, settings };
-        let (children, _) = self.machines.fork(image, &spec, 0)?;
+        let (children, _) = self.fork(image, &spec, 0)?;
         let child = children[0].id;
 
-        let found = self.machines.greet_agent(child, TIMEOUT).and_then(|mut client| find_holder(&mut client));
-        self.discard(child);
+        let found = self.greet_agent(child, TIMEOUT).and_then(|mut client| find_holder(&mut client));
+        self.unregister(child);
         match found {
             Ok(None) => Ok(()),
             Ok(Some(holder)) => Err(NodeError::VariablesHeld { machine, holder }),
@@ -74,13 +74,11 @@ impl Service {
     /// variables, since a machine gets them only when it is forked.
     pub(super) fn check_new_image(&self, image: &Image) -> Result<(), NodeError> {
         match image.origin {
-            Origin::Machine(id) if self.machines.lacks_variables(id) => Ok(()),
+            Origin::Machine(id) if self.lacks_variables(id) => Ok(()),
             _ => self.check_variables_unheld(image),
         }
     }
-}
 
-impl Machines {
     /// Returns whether a machine runs, and its agent reports no variables.
     fn lacks_variables(&self, id: MachineId) -> bool {
         let file = self.greet_agent(id, TIMEOUT).and_then(|mut client| read_variables(&mut client));
