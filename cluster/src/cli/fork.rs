@@ -222,6 +222,7 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
     let progress = Progress::start(format!("forking {count}"));
     let request = ForkRequest {
         purpose: None,
+        patch: None,
         is_replacement: false,
         child_purpose: api::wire::Purpose::User,
         wait_ms: wait.map(milliseconds),

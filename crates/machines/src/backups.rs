@@ -18,7 +18,6 @@ use membership::background::run_to_completion;
 use membership::forward::lost_others;
 use membership::peers::{MachineRequest, Message};
 use membership::{LocalNode, OperationError};
-use node::engine::Expected;
 use node::history;
 use node::service::Capture;
 use node::settings::Record;
@@ -203,8 +202,7 @@ impl MachineBackups {
         });
         admitting.await?;
 
-        // A machine whose image is a patch can be parked again afterwards.
-        let captures = self.copies.capture_at_once(&guards, Expected::FewChildren).await?;
+        let captures = self.copies.capture_at_once(&guards).await?;
         let mut saves = Vec::new();
         for ((record, checkpoint), capture) in members.into_iter().zip(captures.clone()) {
             saves.push(self.save(record, checkpoint, capture));
@@ -221,16 +219,16 @@ impl MachineBackups {
     async fn save(&self, mut record: Record, checkpoint: Uuid, capture: Capture) -> Result<Record, OperationError> {
         let name = names::checkpoint(&record.tenant, checkpoint);
         let named = name.clone();
-        let saving = self.templates.make_image(&name, move |service| {
+        let saving = self.templates.store_checkpoint(&name, move |service| {
             service.save_capture(&capture, &named, true)?;
             Ok(service.images().image(&capture.image().to_string())?.image.facts.volumes)
         });
-        let mounts = saving.await?;
+        let (mounts, stored) = saving.await?;
         self.volumes.local_volumes()?.record_checkpoint(&mut record, &mounts).await?;
 
         // An image without a record would expire before a slow destination has it.
-        let owner = Some(MachineId::from_uuid(checkpoint));
-        self.checkpoints.add_checkpoint(checkpoint, name.tenant, owner, NO_HISTORY.to_owned().into()).await?;
+        let owner = MachineId::from_uuid(checkpoint);
+        self.checkpoints.publish(stored, checkpoint, &name.tenant, owner, NO_HISTORY.to_owned().into()).await?;
         Ok(record)
     }
 

@@ -9,7 +9,7 @@ use api::Caller;
 use api::wire::{Checkpoint, Event, EventKind, ForkPurpose, History, HistoryAnswer, Inheritance};
 use control::State;
 use control::catalog::names;
-use control::command::Refusal;
+use control::command::{NewCheckpoint, Refusal};
 use control::state::{self, HistoryStep, ImageKey};
 use membership::background::run_to_completion;
 use membership::{ClusterError, LocalNode, Membership, OperationError};
@@ -19,7 +19,7 @@ use node::{MachineGuard, NodeError, ShortId};
 use serde::{Deserialize, Serialize};
 use storage::files::wait_for_copies;
 use storage::paused::{entry, record_of};
-use storage::templates::Templates;
+use storage::templates::{StoredCheckpoint, Templates};
 use storage::volumes::Volumes;
 use tenants::quotas::Quotas;
 use types::{FullName, ImageId, MachineId, Name, Reason, Secret, Tenant};
@@ -128,6 +128,15 @@ pub(crate) fn find_checkpoint(state: &State, caller: &Caller, given: &str) -> Re
     Ok(found.pop().ok_or_else(|| HistoryError::UnknownCheckpoint(given.to_owned()))?)
 }
 
+/// Returns the checkpoints that must go before this one is recorded.
+fn to_drop(state: &State, id: Uuid, tenant: &Tenant, machine: Option<MachineId>) -> Result<Vec<Uuid>, OperationError> {
+    let mut dropped = state.histories.merge_states_to_drop(tenant);
+    if !state.histories.checkpoints.contains_key(&id) {
+        dropped.extend(retention::to_rotate(state, tenant, machine)?);
+    }
+    Ok(dropped)
+}
+
 /// Saves, lists and removes checkpoints.
 #[derive(derive_new::new)]
 pub struct Checkpoints {
@@ -186,18 +195,18 @@ impl Checkpoints {
         let name = names::checkpoint(&tenant, event.id);
         let named = name.clone();
         let mut record = machine.purpose.is_user().then(|| machine.record());
-        let saving = self.templates.make_image(&name, move |service| {
+        let saving = self.templates.store_checkpoint(&name, move |service| {
             let history = service.machines().history_of(&machine);
             service.admit_snapshot(id)?;
             Ok((history, service.snapshot(id, &named, true)?.image.facts.volumes))
         });
-        let (history, mounts) = saving.await?;
+        let ((history, mounts), stored) = saving.await?;
 
         let history = history::with_event(&history, event.clone());
         if let Some(record) = &mut record {
             self.volumes.local_volumes()?.record_checkpoint(record, &mounts).await?;
         }
-        self.add_checkpoint(event.id, tenant, Some(id), encode(&history, record.as_ref(), false)).await?;
+        self.publish(stored, event.id, &tenant, id, encode(&history, record.as_ref(), false)).await?;
 
         if let Err(ended) = self.local.service().machines().add_event(guard, event.clone(), &[]) {
             // The request fails, so it must not leave a checkpoint.
@@ -248,11 +257,12 @@ impl Checkpoints {
         let id = event.id;
         let name = names::checkpoint(&record.tenant, id);
         let named = name.name.clone();
-        self.templates.make_image(&name, move |service| service.images().save(&image.to_string(), &named)).await?;
+        let saving = self.templates.store_checkpoint(&name, move |service| service.images().save(&image.to_string(), &named));
+        let (_, stored) = saving.await?;
 
         let history = history::with_event(&history_in(&record), event);
         let record = Record { history: None, paused_with: None, paused_until_unix_ms: None, ..record };
-        self.add_checkpoint(id, name.tenant, Some(record.id), encode(&history, Some(&record), false)).await?;
+        self.publish(stored, id, &name.tenant, record.id, encode(&history, Some(&record), false)).await?;
         Ok(id)
     }
 
@@ -319,19 +329,26 @@ impl Checkpoints {
 
     /// Removes old checkpoints that are not kept, if recording this one would reach a limit. The log would drop any.
     pub(crate) async fn make_room(&self, id: Uuid, tenant: &Tenant, machine: Option<MachineId>) -> Result<(), OperationError> {
-        let state = self.local.member()?.read().await?;
-        let mut dropped = state.histories.merge_states_to_drop(tenant);
-        if !state.histories.checkpoints.contains_key(&id) {
-            dropped.extend(retention::to_rotate(&state, tenant, machine)?);
-        }
-
-        for old in dropped {
+        for old in to_drop(&*self.histories.read_state().await?, id, tenant, machine)? {
             self.histories.commit_history(HistoryStep::RemoveCheckpoint(old)).await?;
         }
         Ok(())
     }
 
-    /// Records a checkpoint, or the state of a branch or merge.
+    /// Records a new checkpoint, its image, and the removals that make room for it, in one log entry.
+    pub(crate) async fn publish(
+        &self,
+        stored: StoredCheckpoint,
+        id: Uuid,
+        tenant: &Tenant,
+        machine: MachineId,
+        history: Secret,
+    ) -> Result<(), OperationError> {
+        let dropped = to_drop(&*self.templates.read_to_publish().await?, id, tenant, Some(machine))?;
+        self.templates.publish_checkpoint(stored, NewCheckpoint { id, machine, history, dropped }).await
+    }
+
+    /// Writes the record of a checkpoint, or of the state of a branch or merge, whose image the cluster already has.
     pub(crate) async fn add_checkpoint(
         &self,
         id: Uuid,

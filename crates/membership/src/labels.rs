@@ -18,7 +18,7 @@ pub const NETWORK: &str = "farfork-job-network";
 pub const NAT: &str = "farfork-job-nat";
 /// Label that says whether a node can limit the CPU time of machines.
 pub const CPU_LIMITS: &str = "farfork-cpu-limits";
-/// Labels that every node has. Stored jobs require them, as do those that a node of version 1.0.0 accepts during an upgrade.
+/// Labels that every node has. Stored jobs require them.
 const JOB_FORMATS: [&str; 3] = ["farfork-job-format-2", "farfork-job-format-3", "farfork-job-format-4"];
 const YES: &str = "yes";
 

@@ -55,7 +55,7 @@ use std::time::Duration;
 use consensus::wire::MESSAGE_BYTES_MAX;
 use consensus::{Consensus, ConsensusError, Disk, RequestKey};
 use control::catalog::Catalog;
-use control::command::{Command, CommandResponse, Key};
+use control::command::{Command, CommandResponse, Key, NewCheckpoint};
 use control::place::Loads;
 use control::state::{ImageFacts, ImageKey, Life, NodeFacts, Resources};
 use control::{State, Timing};
@@ -392,7 +392,11 @@ impl Membership {
 
     /// Like [`Self::propose`], but `None` means that the command has no idempotency key.
     pub async fn propose_with(&self, key: Option<Uuid>, command: Command) -> Result<CommandResponse, ClusterError> {
-        if let Command::AddImage { .. } | Command::Volume { .. } | Command::Pause { .. } | Command::PauseGroup { .. } = command
+        if let Command::AddImage { .. }
+        | Command::Checkpoint { .. }
+        | Command::Volume { .. }
+        | Command::Pause { .. }
+        | Command::PauseGroup { .. } = command
         {
             let is_registered = self.wait_for_registration().await;
             if !is_registered && command.takes_machines() {
@@ -467,10 +471,31 @@ impl Membership {
         Ok(())
     }
 
+    /// Like [`Self::publish`], for the image of a checkpoint, which the same entry records. A refusal is cached under `once`.
+    ///
+    /// # Errors
+    /// Fails if the command is refused, or is not known to be committed in time.
+    pub async fn publish_checkpoint(
+        &self,
+        key: ImageKey,
+        facts: ImageFacts,
+        checkpoint: NewCheckpoint,
+        once: Uuid,
+    ) -> Result<(), ClusterError> {
+        let incarnation = self.capacity.incarnation();
+        let command = Command::Checkpoint { node: self.node, incarnation, key: key.clone(), facts, checkpoint };
+        self.propose_claim(key, Some(once), command).await
+    }
+
     /// Tells the cluster that this node has the whole image.
     pub async fn claim(&self, key: ImageKey, facts: ImageFacts, incarnation: u64) -> Result<(), ClusterError> {
+        self.propose_claim(key.clone(), None, Command::AddImage { key, facts, node: self.node, incarnation }).await
+    }
+
+    /// Proposes a command that makes this node a holder of an image.
+    async fn propose_claim(&self, key: ImageKey, once: Option<Uuid>, command: Command) -> Result<(), ClusterError> {
         self.claims.add(key.clone(), self.consensus.stale().epoch);
-        let result = self.propose(None, Command::AddImage { key: key.clone(), facts, node: self.node, incarnation }).await;
+        let result = self.propose(once, command).await;
         if matches!(result, Err(ClusterError::Refused(_))) {
             self.claims.remove(&key);
         }

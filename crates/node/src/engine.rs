@@ -23,7 +23,7 @@ use super::guest::template::{BuildSpec, Stage};
 pub use error::{EngineError, ErrorKind};
 #[cfg(feature = "bench")]
 pub use facts::Probed;
-pub use facts::{Expected, ForkOptions, Forked, ImageFacts, PoolFacts, Residency, SpareRequest, Unshared};
+pub use facts::{ForkOptions, Forked, ImageFacts, PoolFacts, Residency, SpareRequest, Unshared};
 pub(crate) use paging::RESERVE_BYTES;
 pub use paging::pager::{Holders, OpenSpec};
 pub use saved::Store;
@@ -136,12 +136,7 @@ pub trait Machines: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`EngineError`] if the image cannot be created. The machine is unaffected.
-    fn freeze(
-        &self,
-        machine: MachineId,
-        egress: Option<api::wire::Egress>,
-        expected: Expected,
-    ) -> Result<(ImageFacts, Freeze), EngineError>;
+    fn freeze(&self, machine: MachineId, egress: Option<api::wire::Egress>) -> Result<(ImageFacts, Freeze), EngineError>;
 
     /// Makes the guest check that its memory matches its image and that it has received its own machine ID. Works only for
     /// children of images from [`Images::prepare`], and only before they run any other command. Returns the number of pages compared.
@@ -317,6 +312,22 @@ pub trait Images: Send + Sync + 'static {
     /// As [`Images::digest`].
     fn provisional_digest(&self, _image: ImageId) -> Result<Option<Digest>, EngineError> {
         Ok(None)
+    }
+
+    /// Encodes an image for [`Images::open_patch`], if it is a small patch over an image whose digest `is_held` accepts.
+    ///
+    /// # Errors
+    /// [`EngineError`] if the image is unknown, or its disk cannot be read.
+    fn encode_patch(&self, _image: ImageId, _is_held: &dyn Fn(Digest) -> bool) -> Result<Option<Vec<u8>>, EngineError> {
+        Ok(None)
+    }
+
+    /// Makes an image from a patch that another node has encoded.
+    ///
+    /// # Errors
+    /// [`EngineError`] of kind [`ErrorKind::UnknownImage`] if the tenant's image that the patch builds on is not fully in memory.
+    fn open_patch(&self, _tenant: &Tenant, _patch: &[u8]) -> Result<ImageFacts, EngineError> {
+        Err(no_guests())
     }
 
     /// Returns how much of an image is resident. An image created or loaded on this node is fully resident and has no sources.

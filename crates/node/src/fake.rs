@@ -250,12 +250,7 @@ impl Machines for FakeEngine {
         ids.iter().map(|id| self.fork_one(image, *id)).collect()
     }
 
-    fn freeze(
-        &self,
-        machine: MachineId,
-        egress: Option<api::wire::Egress>,
-        _: crate::engine::Expected,
-    ) -> Result<(ImageFacts, Freeze), EngineError> {
+    fn freeze(&self, machine: MachineId, egress: Option<api::wire::Egress>) -> Result<(ImageFacts, Freeze), EngineError> {
         let mut state = self.lock();
         let (image, ended) = state.machines.get(&machine).ok_or_else(|| unknown_machine(&machine))?;
         if let Some(ended) = ended {
@@ -363,6 +358,7 @@ impl Images for FakeEngine {
             id: ImageId::from_uuid(Uuid::now_v7()),
             digest: None,
             tenant: tenant.clone(),
+            is_patch: false,
             volumes: Vec::new(),
             egress: None,
             class,

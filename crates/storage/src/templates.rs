@@ -10,8 +10,8 @@ use api::{Caller, ErrorCode};
 use catalog::{Deletion, Hold, Scope};
 use consensus::ConsensusError;
 use control::catalog::{COPIES, Kind, names};
-use control::command::{Command, Refusal};
-use control::state::{HistoryStep, ImageKey, Life};
+use control::command::{Command, NewCheckpoint, Refusal};
+use control::state::{HistoryStep, ImageKey, Life, State};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use membership::background::run_to_completion;
@@ -67,6 +67,12 @@ pub enum Export {
     Local(Archive),
     /// Only another node has the template.
     Remote(NodeId),
+}
+
+/// The image of a checkpoint, which is in this node's store, and waits for [`Templates::publish_checkpoint`].
+pub struct StoredCheckpoint {
+    name: FullName,
+    hold: Option<Hold>,
 }
 
 /// Timeouts for other nodes' responses. `SURVEY_TIMEOUT` applies to listing and forking, which can proceed without a response.
@@ -164,7 +170,7 @@ impl Templates {
         self.make_image(name, make).await
     }
 
-    /// Like [`Self::make_template`], also for the image of a checkpoint.
+    /// Like [`Self::make_template`], also for a reserved name.
     pub async fn make_image<T: Send + 'static>(
         &self,
         name: &FullName,
@@ -173,8 +179,7 @@ impl Templates {
         if self.is_named(name).await? {
             return Err(ClusterError::NameTaken(name.clone()).into());
         }
-        let hold = self.files.hold(Scope::New(name.clone())).await;
-        let made = self.local.host().run_mutating(move |service| make(service).inspect(|_| service.trim_images())).await?;
+        let (made, hold) = self.store_image(name, make).await?;
         // Another node may have taken the name meanwhile. Without a quorum, publishing tries for longer than this read.
         if let Ok((Some(other), _)) = self.template_status(name).await
             && self.local.service().images().stored_digest(name) != Some(other)
@@ -182,8 +187,48 @@ impl Templates {
             return Err(ClusterError::NameTaken(name.clone()).into());
         }
         self.volumes.record_mounted(name).await?;
-        self.publish(name, hold).await?;
+        self.publish(name, hold, None).await?;
         Ok(made)
+    }
+
+    /// Stores the image of a checkpoint by calling `make`. The checkpoint's ID is new, so no other node can have its name.
+    pub async fn store_checkpoint<T: Send + 'static>(
+        &self,
+        name: &FullName,
+        make: impl FnOnce(&Service) -> Result<T, NodeError> + Send + 'static,
+    ) -> Result<(T, StoredCheckpoint), OperationError> {
+        let (made, hold) = self.store_image(name, make).await?;
+        self.volumes.record_mounted(name).await?;
+        Ok((made, StoredCheckpoint { name: name.clone(), hold }))
+    }
+
+    /// Reads the cluster's state. Like publishing, this waits a while for a quorum, so that an election does not waste a stored image.
+    pub async fn read_to_publish(&self) -> Result<Arc<State>, ClusterError> {
+        let deadline = Instant::now() + PUBLISH_TIMEOUT;
+        loop {
+            match self.local.member()?.read().await {
+                Err(error) if is_transient(&error) && Instant::now() < deadline => {
+                    tokio::time::sleep(PUBLISH_RETRY_DELAY).await
+                }
+                read => return read,
+            }
+        }
+    }
+
+    /// Records a checkpoint and its image in one log entry.
+    pub async fn publish_checkpoint(&self, stored: StoredCheckpoint, checkpoint: NewCheckpoint) -> Result<(), OperationError> {
+        self.publish(&stored.name, stored.hold, Some(checkpoint)).await
+    }
+
+    /// Returns the result of `make`, and the hold that keeps its file until the log lists it.
+    async fn store_image<T: Send + 'static>(
+        &self,
+        name: &FullName,
+        make: impl FnOnce(&Service) -> Result<T, NodeError> + Send + 'static,
+    ) -> Result<(T, Option<Hold>), OperationError> {
+        let hold = self.files.hold(Scope::New(name.clone())).await;
+        let made = self.local.host().run_mutating(move |service| make(service).inspect(|_| service.trim_images())).await?;
+        Ok((made, hold))
     }
 
     /// Imports a template from an archive. The import may replace a corrupt template. It may also reuse an existing template
@@ -228,7 +273,7 @@ impl Templates {
         match (importing.await?, is_lost) {
             (true, _) => {
                 self.add_mounted(name).await?;
-                self.publish(name, hold).await
+                self.publish(name, hold, None).await
             }
             (false, true) => Err(ClusterError::NameTakenByLostTemplate(name.clone()).into()),
             (false, false) => Err(ClusterError::NameTaken(name.clone()).into()),
@@ -421,10 +466,15 @@ impl Templates {
 
     /// Publishes a template of this node to the cluster; does nothing outside a cluster. Retries for a while if there is no
     /// quorum.
-    async fn publish(&self, name: &FullName, hold: Option<Hold>) -> Result<(), OperationError> {
+    async fn publish(
+        &self,
+        name: &FullName,
+        hold: Option<Hold>,
+        checkpoint: Option<NewCheckpoint>,
+    ) -> Result<(), OperationError> {
         let named = name.clone();
         let publishing = async {
-            self.publish_image(name, move |service| service.images().template_held(&named)).await?;
+            self.publish_image(name, checkpoint, move |service| service.images().template_held(&named)).await?;
             self.files.adopt_stored(name).await;
             Ok(())
         };
@@ -438,6 +488,7 @@ impl Templates {
     async fn publish_image(
         &self,
         name: &FullName,
+        checkpoint: Option<NewCheckpoint>,
         find: impl FnOnce(&Service) -> Result<HeldImage, NodeError> + Send + 'static,
     ) -> Result<(), OperationError> {
         self.record_alone("template.created", name);
@@ -451,10 +502,19 @@ impl Templates {
         // different size in memory.
         let facts = member.consensus.stale().images.get(&image.key).map_or(facts, |known| known.facts.clone());
         let deadline = Instant::now() + PUBLISH_TIMEOUT;
-        let once = member.consensus.new_key();
+        let mut once = member.consensus.new_key();
         let mut unknown = None;
         loop {
-            match member.publish(name, image.key.digest, facts.clone(), once.id()).await {
+            let published = match checkpoint.clone() {
+                Some(checkpoint) => member.publish_checkpoint(image.key.clone(), facts.clone(), checkpoint, once.id()).await,
+                None => member.publish(name, image.key.digest, facts.clone(), once.id()).await,
+            };
+            if checkpoint.is_some() && matches!(published, Err(ClusterError::Refused(_))) {
+                // The log would repeat the refusal for this key.
+                once = member.consensus.new_key();
+            }
+
+            match published {
                 Err(error) if is_transient(&error) && Instant::now() < deadline => {
                     tracing::warn!(%name, %error, "cannot publish the template to the cluster yet; retrying");
                     if let ClusterError::Consensus(error @ ConsensusError::Unknown { .. }) = error {
@@ -616,7 +676,7 @@ impl Templates {
         let (held, image) = opening.await?;
         let _hold = self.files.hold(Scope::Copy(name.clone())).await;
         // Publish before storing, so that a crash in between leaves this node with the image that is outdated.
-        self.publish_image(name, |_| Ok(held)).await?;
+        self.publish_image(name, None, |_| Ok(held)).await?;
         let named = name.clone();
         let replaced = self.local.host().run_mutating(move |service| service.images().replace_template(&named, &image)).await;
         if let Ok(member) = self.local.member() {

@@ -1,10 +1,14 @@
 //! Bodies of the fuzz targets in `fuzz/`, whose corpora the tests replay. Each runs a parser of untrusted bytes and checks the
 //! invariants of accepted input.
 
+use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use types::manifest::{decode_hash_page, encode_hash_page, hash_page_digests};
-use types::{CpuProfile, Digest, DiskSize, EXTENT_LEN, EXTENT_SIZE, ExtentIndex, HashPage, Head};
+use types::{
+    CpuProfile, Digest, DiskSize, EXTENT_LEN, EXTENT_PAGES, EXTENT_SIZE, ExtentIndex, ExtentMap, GuestAddress, HashPage, Head,
+    LayerIndex, PAGE_SIZE, RegionKind,
+};
 
 use crate::cpu::ImageCpu;
 use crate::device::virtio::net::coalesce;
@@ -12,7 +16,8 @@ use crate::device::virtio::net::flows::Flows;
 use crate::disk::protocol::{CACHED, FAILED, HEADER_LEN, OK, Operation, Request};
 use crate::disk::{Base, Cache, Disk, DiskError, Drives, Settings, Space, Volume};
 use crate::image::changes::Changes;
-use crate::image::{Image, check_map};
+use crate::image::patch::Patch;
+use crate::image::{Image, ImageRegion, SentPatch, check_map};
 use crate::state::MachineState;
 use crate::worker::protocol::{self, FromWorker, FromZygote, ToWorker};
 use types::volume::{Mode, Mount};
@@ -47,13 +52,14 @@ pub fn guest_seeds() -> Vec<(&'static str, &'static str, Vec<u8>)> {
 pub type Target = (&'static str, fn(&[u8]));
 
 /// All fuzz targets.
-pub const TARGETS: [Target; 10] = [
+pub const TARGETS: [Target; 11] = [
     ("head", head),
     ("hash_page", hash_page),
     ("machine_state", machine_state),
     ("from_worker", from_worker),
     ("to_worker", to_worker),
     ("changes", changes),
+    ("sent_patch", sent_patch),
     ("disk_request", disk_request),
     ("virtio", virtio),
     ("frames", frames),
@@ -123,6 +129,43 @@ pub fn changes(bytes: &[u8]) {
     let extent_count = class.memory().bytes() / EXTENT_SIZE;
     assert!(regions[0].written.extents().all(|(extent, _)| u64::from(extent.0) < extent_count));
     assert!(regions[0].freed.iter().all(|extents| extents.start < extents.end && u64::from(extents.end) <= extent_count));
+}
+
+/// Returns a corpus seed for [`sent_patch`], with this machine state.
+#[must_use]
+pub fn sent_patch_seed(state: &[u8]) -> Vec<u8> {
+    let mut changes = Changes::default();
+    changes.written.insert(15..18);
+
+    let pages = crate::memfd::create("pages", 3 * PAGE_SIZE).expect("a memfd");
+    for page in 0..3 {
+        pages.write_all_at(b"changed", page * PAGE_SIZE + 60).expect("room for three pages");
+    }
+    let patch = Patch::between(&zeroed_ram(), &[changes], &pages, |_| Ok(())).expect("the pages can be read");
+    SentPatch::sample(state, patch)
+}
+
+/// Fuzzes a patch from another node.
+pub fn sent_patch(bytes: &[u8]) {
+    let Ok(sent) = SentPatch::decode(bytes) else { return };
+
+    let size = DiskSize::from_bytes(DiskSize::STEP).expect("the smallest disk");
+    if let Ok(disk) = sent.patched_disk(Some(&Disk::new(size, Arc::new(Blank(size)))), &Space::new(Settings::default())) {
+        assert!(disk.expect("there is a disk").written_extents().all(|extent| extent.0 < size.extent_count()));
+    }
+
+    let mut pages = Vec::new();
+    let checked = sent.patch.check(&zeroed_ram(), |changed| {
+        pages.push(changed.page);
+        Ok(())
+    });
+    assert!(pages.is_sorted_by(|page, next| page < next) && pages.iter().all(|page| *page < 64 * EXTENT_PAGES));
+    assert!(checked.is_err() || sent.patch.applied_bytes() == pages.len() as u64 * PAGE_SIZE);
+}
+
+/// Returns the regions of an image of 64 extents.
+fn zeroed_ram() -> [ImageRegion; 1] {
+    [ImageRegion::new(RegionKind::Ram(GuestAddress(0)), ExtentMap::from_data(64, &[], LayerIndex(0)), Vec::new())]
 }
 
 /// Fuzzes messages to a worker, and the image in them.

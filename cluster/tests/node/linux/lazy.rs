@@ -157,21 +157,54 @@ fn real_resumed_machine_does_not_hold_overwritten_memory_twice() {
 
 #[test]
 fn real_branch_to_a_node_with_the_template_sends_only_changed_pages() {
-    let cluster = Cluster::for_linux("patches", 2, 1);
+    const READ_BOTH: &str = "echo 3 >/proc/sys/vm/drop_caches; cat /dev/shm/token /root/token";
+    let mut cluster = Cluster::for_linux("patches", 2, 1);
     let node = cluster.node(0);
     provide(node, BASE);
     let warm = only_child(&node.json(&["fork", BASE.name, "--on", "node-1"]));
     let is_settled = |machine: &str| cluster.node(1).json(&["show", machine])["residency"]["is_settled"] == true;
     in_time("the other node has the template", || is_settled(&warm));
-    let parent = only_child(&node.json(&["fork", BASE.name, "--on", "node-0"]));
-    sh(node, &parent, "echo token >/dev/shm/token");
-    let branched = node.json(&["branch", &parent, "--on", "node-1"]);
+    let fork_parent = || only_child(&node.json(&["fork", BASE.name, "--on", "node-0"]));
+
+    // A small branch comes with its request, once both nodes have all of the template in memory and the log says so.
+    in_time("a branch is sent as a patch", || {
+        let parent = fork_parent();
+        let child = only_child(&node.json(&["branch", &parent, "--on", "node-1"]));
+        let is_patch = node.json(&["show", &child])["machine"]["image_digest"].is_null();
+        node.json(&["kill", &parent, &child]);
+        is_patch
+    });
+
+    let small = fork_parent();
+    sh(node, &small, "echo memory >/dev/shm/token; echo disk >/root/token; sync");
+    let branched = node.json(&["branch", &small, "--on", "node-1"]);
+    let patched = only_child(&branched);
+    let path = format!("/v1/images/{}", branched["image"]["digest"].as_str().unwrap());
+    for holder in [node, cluster.node(1)] {
+        let image = holder.http("GET", &path, b"").json();
+        assert!(image["id"].is_string() && image["digest"].is_null(), "{image}");
+    }
+    let digests =
+        [node, cluster.node(1)].map(|holder| holder.http("GET", &format!("{path}/digest"), b"").json()["digest"].take());
+    assert!(digests[0].is_string() && digests[0] == digests[1], "{digests:?}");
+
+    // One that does not fit into a request is fetched.
+    let larger = fork_parent();
+    let sum = sh(node, &larger, "head -c 600000 /dev/urandom >/dev/shm/data; md5sum /dev/shm/data");
+    let branched = node.json(&["branch", &larger, "--on", "node-1"]);
     let child = only_child(&branched);
-    assert_eq!(sh(node, &child, "cat /dev/shm/token"), "token");
+    assert_eq!(sh(node, &child, "md5sum /dev/shm/data"), sum);
     in_time("the branch has arrived", || is_settled(&child));
     let sent = cluster.node(1).json(&["show", &child])["residency"]["wire_bytes"].as_u64().unwrap();
     let dirty = branched["freeze"]["dirty_pages"].as_u64().unwrap() * 4096;
     assert!(sent > 0 && sent < dirty * 2, "{sent} bytes were sent for {dirty} dirty bytes: {branched}");
+
+    // The child of a patch can be saved, and needs nothing from its source.
+    let checkpoint = node.json(&["checkpoint", &patched]);
+    let copy = only_child(&node.json(&["fork", checkpoint["template"].as_str().unwrap(), "--on", "node-0"]));
+    assert_eq!(sh(node, &copy, READ_BOTH), "memory\ndisk");
+    cluster.crash(0);
+    assert_eq!(sh(cluster.node(1), &patched, READ_BOTH), "memory\ndisk");
 }
 
 #[test]

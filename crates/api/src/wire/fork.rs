@@ -67,6 +67,10 @@ pub struct ForkRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(ignore)]
     pub purpose: Option<ForkPurpose>,
+    /// The image that `from` names, as a patch in base64. Only between the nodes of a cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(ignore)]
+    pub patch: Option<Secret>,
     /// Whether the child replaces a machine of the same node, and so needs no quota of its own. Never sent.
     #[serde(skip)]
     pub is_replacement: bool,
@@ -97,6 +101,7 @@ impl ForkRequest {
             wait_ms,
             exec,
             purpose,
+            patch: None,
             is_replacement,
             child_purpose: Purpose::User,
         }
@@ -276,7 +281,8 @@ pub struct Freeze {
     pub stall_us: u64,
     /// Time from the end of the pause until the image was complete, in microseconds. 0 if the children started before that.
     pub copy_us: u64,
-    /// Number of 4 KiB pages that the machine had written since its last freeze or its fork.
+    /// Number of 4 KiB pages that the machine had written since its last freeze or its fork. Freezes of a machine that had written at
+    /// most 8 MiB do not restart the count.
     pub dirty_pages: u64,
     /// Number of extents (64 KiB each) that were copied.
     pub copied_extents: u64,

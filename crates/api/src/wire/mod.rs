@@ -114,7 +114,7 @@ pub struct Image {
     #[schema(value_type = String, format = "uuid")]
     pub id: ImageId,
     /// Digest of the image (BLAKE3, in hex), which is the same on every node. `null` until the image has been hashed. The response
-    /// to a large branch on another node has a provisional digest, which only those two nodes know.
+    /// to a branch on another node may have a provisional digest, which only those two nodes know.
     pub digest: Option<String>,
     /// Tenant that owns the image.
     pub tenant: String,

@@ -3,14 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use types::{NodeId, Tenant};
+use types::{FullName, NodeId, Tenant};
 use uuid::Uuid;
 
 use super::CommandResult;
+use crate::catalog::names;
 use crate::clock::Tick;
-use crate::command::{CommandResponse, Refusal};
+use crate::command::{CommandResponse, NewCheckpoint, Refusal};
 use crate::state::history::{CHECKPOINT_BYTES_MAX, CHECKPOINTS_MAX, MACHINE_CHECKPOINTS_MAX};
-use crate::state::{Checkpoint, Claim, Handover, HandoverStage, Histories, HistoryStep, State};
+use crate::state::{Checkpoint, Claim, Handover, HandoverStage, Histories, HistoryStep, ImageKey, State};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const CHECKPOINT_TERM: Duration = DAY.saturating_mul(7);
@@ -55,6 +56,19 @@ pub(super) fn step(state: &mut State, node: NodeId, step: &HistoryStep) -> Comma
     }
     state.histories.next_expiry.get_or_insert(at + HANDOVER_TERM);
     Ok(CommandResponse::Done)
+}
+
+/// Names the image of a new checkpoint, and records the checkpoint.
+pub(super) fn add_checkpoint(state: &mut State, node: NodeId, image: &ImageKey, checkpoint: &NewCheckpoint) -> CommandResult {
+    let NewCheckpoint { id, machine, history, dropped } = checkpoint.clone();
+    let FullName { tenant, name } = names::checkpoint(&image.tenant, id);
+    super::images::put_template(state, &tenant, &name, image.digest)?;
+
+    // These go first, or the limits would drop the oldest checkpoint, which may be one to keep.
+    for old in dropped {
+        step(state, node, &HistoryStep::RemoveCheckpoint(old))?;
+    }
+    step(state, node, &HistoryStep::AddCheckpoint { id, tenant, machine: Some(machine), history })
 }
 
 fn advance(state: &mut State, node: NodeId, id: Uuid, stage: HandoverStage) -> Result<(), Refusal> {

@@ -101,6 +101,10 @@ fn execute(state: &mut State, command: &Command) -> CommandResult {
             all_or_none(state, steps, |state, (machine, image, step)| paused::step(state, *machine, image, *node, step))
         }
         Command::MoveGroup { node, steps } => all_or_none(state, steps, |state, step| history::step(state, *node, step)),
+        Command::Checkpoint { node, incarnation, key, facts, checkpoint } => atomically(state, |state| {
+            images::add(state, key, facts, *node, *incarnation)?;
+            history::add_checkpoint(state, *node, key, checkpoint)
+        }),
         Command::Replace { old, new, proven } => {
             nodes::replace(state, *old, (*new, *proven)).inspect(|_| volumes::hand_over(state, *old, Some(*new)))
         }
@@ -140,10 +144,13 @@ fn execute(state: &mut State, command: &Command) -> CommandResult {
 
 /// Applies the steps of a group's machines, unless one of them is refused.
 fn all_or_none<T>(state: &mut State, steps: &[T], apply_step: impl Fn(&mut State, &T) -> CommandResult) -> CommandResult {
+    atomically(state, |state| steps.iter().try_fold(CommandResponse::Done, |_, step| apply_step(state, step)))
+}
+
+/// Makes several changes, or none if the result is a refusal.
+fn atomically(state: &mut State, change: impl FnOnce(&mut State) -> CommandResult) -> CommandResult {
     let mut after = state.clone();
-    for step in steps {
-        apply_step(&mut after, step)?;
-    }
+    change(&mut after)?;
 
     *state = after;
     Ok(CommandResponse::Done)

@@ -59,6 +59,9 @@ impl fmt::Display for Command {
                 steps.iter().try_for_each(|(machine, _, step)| write!(f, " {machine} {step:?}"))
             }
             Self::MoveGroup { node, steps } => write!(f, "handovers of a group, by node {node}: {steps:?}"),
+            Self::Checkpoint { node, key, checkpoint, .. } => {
+                write!(f, "checkpoint {} with image {key}, by node {node}", checkpoint.id)
+            }
             Self::Volume { tenant, node, step } => write!(f, "volumes of {tenant}, by node {node}: {step:?}"),
             Self::History { node, step } => write!(f, "histories, by node {node}: {step:?}"),
             Self::Catalog { step: super::CatalogStep::AddJob(job, _), .. } => write!(f, "job {job} is restored"),

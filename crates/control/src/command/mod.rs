@@ -6,7 +6,7 @@ mod refusal;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
-use types::{Digest, Epoch, MachineId, Name, NodeId, Tenant};
+use types::{Digest, Epoch, MachineId, Name, NodeId, Secret, Tenant};
 use uuid::Uuid;
 
 pub use refusal::Refusal;
@@ -305,6 +305,32 @@ pub enum Command {
         /// The steps.
         steps: Vec<HistoryStep>,
     },
+    /// Records a checkpoint together with its image and that image's name, or none of them. Format 8.
+    Checkpoint {
+        /// The node that has the image.
+        node: NodeId,
+        /// The node's incarnation.
+        incarnation: u64,
+        /// The image.
+        key: ImageKey,
+        /// The properties of the image.
+        facts: ImageFacts,
+        /// The checkpoint.
+        checkpoint: NewCheckpoint,
+    },
+}
+
+/// The record of a new checkpoint.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewCheckpoint {
+    /// The checkpoint's ID.
+    pub id: Uuid,
+    /// The machine that it was made of.
+    pub machine: MachineId,
+    /// The machine's history, which the log does not interpret.
+    pub history: Secret,
+    /// Older checkpoints that make room for it.
+    pub dropped: Vec<Uuid>,
 }
 
 /// A change that a node makes to the [catalog](crate::catalog). Every step can be repeated.
@@ -416,6 +442,7 @@ impl Command {
             | Self::Pause { node, .. }
             | Self::PauseGroup { node, .. }
             | Self::MoveGroup { node, .. }
+            | Self::Checkpoint { node, .. }
             | Self::Volume { node, .. }
             | Self::History { node, .. }
             | Self::Catalog { node, .. }

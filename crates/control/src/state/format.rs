@@ -9,6 +9,7 @@
 //! | 5 | quotas, secrets | those, the byte 5, the parts of format 4, and the tenants |
 //! | 6 | trimming, later copies of outputs, outputs of stopped tasks, restores, pools, records | those, the byte 6, the parts of format 5, those copies, the last recovery, the pools, and the records |
 //! | 7 | the removal of idempotency keys; copies and checkpoints of machines that write to volumes; steps of groups; builds by `submit` users | those, the byte 7, the parts of format 6, the versions of those checkpoints, and the tenants with such builds |
+//! | 8 | a checkpoint and its image in one entry | those, the byte 8, and the parts of format 7 |
 //!
 //! A state is always written in the newest format. It must come last in any encoding that contains one.
 
@@ -20,7 +21,7 @@ use super::{NodeFacts, State};
 /// Name of the node label that gives the node's log format. The first release, with format 1, did not have it.
 pub const LOG_FORMAT: &str = "farfork-log-format";
 /// The format of this build. All running nodes of a cluster have the same format.
-pub const NEWEST: u8 = WITH_KEY_REMOVAL;
+pub const NEWEST: u8 = WITH_WHOLE_CHECKPOINTS;
 /// The remedy for a node whose format differs from its cluster's.
 pub const UPGRADE_ALL_NODES: &str = "give all nodes the same version of farfork: pause all machines unless the nodes preserve them, \
     stop all nodes, replace the program, and start them";
@@ -32,6 +33,7 @@ const WITH_HISTORIES: u8 = 4;
 const WITH_TENANTS: u8 = 5;
 pub(crate) const WITH_CATALOG: u8 = 6;
 pub(crate) const WITH_KEY_REMOVAL: u8 = 7;
+const WITH_WHOLE_CHECKPOINTS: u8 = 8;
 
 impl State {
     /// Returns whether all nodes have registered with at least this format. The rules that a format has added apply only from then

@@ -16,6 +16,7 @@ fn encode_as(state: &State, format: u8) -> Vec<u8> {
         to_vec(&state.tenants),
         to_vec(&(&state.output_copies, &state.recovered_by, &state.pools, &state.records)),
         to_vec(&(&state.volumes.checkpointed, &state.tenants.submit_builds)),
+        Ok(Vec::new()),
     ]
     .map(Result::unwrap);
 

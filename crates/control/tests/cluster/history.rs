@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use control::command::{Command, CommandResponse, Refusal};
+use control::catalog::names;
+use control::command::{Command, CommandResponse, NewCheckpoint, Refusal};
 use control::state::HandoverStage::{Cancelled, Settled, Started, Taken};
 use control::state::{Checkpoint, ClaimKey, HandoverStage, Histories, HistoryStep};
 use types::{MachineId, Tenant};
 use uuid::Uuid;
 
-use super::{Cluster, node};
+use super::{Cluster, image_facts, key, node};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const MOVE: Uuid = Uuid::from_u128(9);
@@ -36,6 +37,32 @@ fn checkpoint(cluster: &mut Cluster, id: u128, tenant: &str, of: u128) {
     let (tenant, history) = (tenant.parse().unwrap(), "its history".to_owned().into());
     step(cluster, 1, HistoryStep::AddCheckpoint { id: Uuid::from_u128(id), tenant, machine: Some(machine(of)), history })
         .unwrap();
+}
+
+#[test]
+fn a_checkpoint_is_recorded_with_its_image_or_not_at_all() {
+    let mut cluster = Cluster::new(2, 10);
+    let tenant = key(1).tenant;
+    checkpoint(&mut cluster, 1, tenant.as_str(), 1);
+
+    let [old, id] = [1, 2].map(Uuid::from_u128);
+    let command = |incarnation| {
+        let checkpoint = NewCheckpoint { id, machine: machine(1), history: String::new().into(), dropped: vec![old] };
+        Command::Checkpoint { node: node(1), incarnation, key: key(1), facts: image_facts(), checkpoint }
+    };
+    let recorded = |cluster: &Cluster| {
+        let name = (tenant.clone(), names::checkpoint(&tenant, id).name);
+        let checkpoints = Vec::from_iter(cluster.state.histories.checkpoints.keys().copied());
+        (cluster.state.images.contains_key(&key(1)), cluster.state.templates.get(&name).copied(), checkpoints)
+    };
+
+    let incarnation = cluster.state.nodes[&node(1)].incarnation;
+    cluster.run(command(incarnation + 1)).unwrap_err();
+    assert_eq!(recorded(&cluster), (false, None, vec![old]));
+
+    cluster.run(command(incarnation)).unwrap();
+    assert_eq!(recorded(&cluster), (true, Some(key(1).digest), vec![id]));
+    assert!(!command(incarnation).may_be_proposed_by(node(2), true));
 }
 
 #[test]

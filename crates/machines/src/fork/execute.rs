@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use api::wire::{ErrorBody, Failure, ForkAnswer, ForkPurpose, ForkRequest, ForkSource, OtherNode, RemoteSource};
 use api::{Caller, ErrorCode};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use consensus::ConsensusError;
 use control::command::Command;
 use control::state::{Holder, ImageKey, State};
@@ -141,26 +143,11 @@ impl Forks {
                     result => Break(result?),
                 }
             }
-            Route::Offer { node, state } => {
-                let (offer, mut request) = self.offer_image(caller, request, opens_provisional(&state, node)).await?;
-                request.purpose = request.purpose.or(offer.view.image.inheritance.clone().map(ForkPurpose::Branch));
-                let image = ImageKey { tenant: offer.view.image.facts.tenant.clone(), digest: offer.digest };
-                let result = if let Err(error) = Box::pin(self.share_volumes(&offer, node)).await {
-                    Err(error)
-                } else if state.images.contains_key(&image) {
-                    self.open_and_start(caller, &state, node, &image, request).await
-                } else {
-                    self.local.member()?.lend(node, image);
-                    self.start_on_other(caller, &state, node, &request).await
-                };
-                if result.is_ok() {
-                    self.local.service().accept(&offer, node);
-                }
-                Break(self.close_offer(offer, result).await?)
-            }
+            Route::Offer { node, state } => Break(Box::pin(self.start_from_offer(caller, request, &state, node)).await?),
             Route::Peer(address) => {
-                let (offer, request) = self.offer_image(caller, request, false).await?;
-                let result = self.send_to_peer(address, &request).await;
+                let spec = spec_of(self.resolve_source(caller, request.clone()).await?)?;
+                let offer = self.local.host().run_mutating(move |service| service.offer(&spec, false)).await?;
+                let result = self.send_to_peer(address, &request_for(&offer, request)).await;
                 Break(self.close_offer(offer, result).await?)
             }
         })
@@ -317,27 +304,56 @@ impl Forks {
         Ok(ForkAnswer { on, ..with_node(answer, node) })
     }
 
-    /// Makes the fork's source image readable by other nodes, first freezing the source if it is a running machine. Returns the
-    /// fork request to send to the node that will run the children.
-    async fn offer_image(
+    /// Starts children of a machine or an image of this node on another member.
+    async fn start_from_offer(
         &self,
         caller: &Caller,
         request: &ForkRequest,
-        allows_provisional: bool,
-    ) -> Result<(Offer, ForkRequest), OperationError> {
+        state: &Arc<State>,
+        node: NodeId,
+    ) -> Result<ForkAnswer, OperationError> {
+        let host = self.local.host();
         let spec = spec_of(self.resolve_source(caller, request.clone()).await?)?;
-        let offer = self.local.host().run_mutating(move |service| service.offer(&spec, allows_provisional)).await?;
-        let holders = offer.holders.iter().map(ToString::to_string).collect();
-        let request = ForkRequest {
-            from: ForkSource::Remote(RemoteSource { image: offer.digest.to_string(), holders }),
-            tenant: Some(offer.view.image.facts.tenant.to_string()),
-            on: None,
-            // The image determines memory size and vCPU count.
-            memory_bytes: None,
-            vcpus: None,
-            ..request.clone()
-        };
-        Ok((offer, request))
+        let allows_provisional = opens_provisional(state, node);
+        let cluster = Arc::clone(state);
+        let is_held = move |key| cluster.images.get(&key).is_some_and(|image| image.settled().any(|holder| holder == node));
+
+        let mut offer = host.run_mutating(move |service| service.offer_or_encode(&spec, allows_provisional, &is_held)).await?;
+        let mut result = self.send_offer(caller, request, state, node, &offer).await;
+
+        // The member may have the base of a patch only in its store. It reads that once several such images have arrived.
+        let lacks_base = |error: &OperationError| error.body().is_one_of(&[ErrorCode::UnknownImage, ErrorCode::BodyTooLarge]);
+        if offer.patch.is_some() && result.as_ref().is_err_and(lacks_base) {
+            offer = host.run_mutating(move |service| service.offer_without_patch(&offer)).await?;
+            result = self.send_offer(caller, request, state, node, &offer).await;
+        }
+
+        if result.is_ok() {
+            self.local.service().accept(&offer, node);
+        }
+        self.close_offer(offer, result).await
+    }
+
+    async fn send_offer(
+        &self,
+        caller: &Caller,
+        request: &ForkRequest,
+        state: &State,
+        node: NodeId,
+        offer: &Offer,
+    ) -> Result<ForkAnswer, OperationError> {
+        let mut request = request_for(offer, request);
+        request.purpose = request.purpose.or(offer.view.image.inheritance.clone().map(ForkPurpose::Branch));
+        self.share_volumes(offer, node).await?;
+
+        let image = ImageKey { tenant: offer.view.image.facts.tenant.clone(), digest: offer.digest };
+        if state.images.contains_key(&image) {
+            return self.open_and_start(caller, state, node, &image, request).await;
+        }
+        if offer.patch.is_none() {
+            self.local.member()?.lend(node, image);
+        }
+        self.start_on_other(caller, state, node, &request).await
     }
 
     /// Makes sure that a member can open the volumes of an offered image. A writer's versions are as new as its freeze.
@@ -354,7 +370,7 @@ impl Forks {
         self.locator.request_other(node, MachineRequest::CatchUp, CATCH_UP_TIMEOUT).await.map(drop)
     }
 
-    /// Finishes a fork that `offer_image` prepared for another node. On success, adds this node's image details to the
+    /// Finishes a fork whose image was offered to another node. On success, adds this node's image details to the
     /// response. On failure, removes the image if it was created only for this fork.
     async fn close_offer(
         &self,
@@ -382,6 +398,21 @@ impl Forks {
                 Err(error)
             }
         }
+    }
+}
+
+/// Returns the request with which another node forks an offered image.
+fn request_for(offer: &Offer, request: &ForkRequest) -> ForkRequest {
+    let holders = offer.holders.iter().map(ToString::to_string).collect();
+    ForkRequest {
+        from: ForkSource::Remote(RemoteSource { image: offer.digest.to_string(), holders }),
+        patch: offer.patch.as_ref().map(|patch| STANDARD.encode(patch.bytes()).into()),
+        tenant: Some(offer.view.image.facts.tenant.to_string()),
+        on: None,
+        // The image determines memory size and vCPU count.
+        memory_bytes: None,
+        vcpus: None,
+        ..request.clone()
     }
 }
 

@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use api::Caller;
 use api::wire::{ForkAnswer, ForkPurpose, ForkRequest, ForkSource, Purpose, RemoteSource};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use control::state::{ImageKey, Resources};
 use futures_util::future::BoxFuture;
 use membership::capacity::{Priority, ROOM_TIMEOUT, Room, RoomRequest};
 use membership::{Membership, OperationError};
 use node::engine::{EngineError, ErrorKind};
-use node::service::{ForkFrom, ForkSpec, check_count};
+use node::service::{EncodedPatch, ForkFrom, ForkSpec, check_count};
 use node::view::fork_answer;
 use node::{Class, MachineSettings, NodeAddress, NodeError};
 use tokio::time::Instant;
@@ -320,6 +322,10 @@ pub(crate) fn spec_of(request: ForkRequest) -> Result<ForkSpec, NodeError> {
             Ok(uuid) => ForkFrom::Machine(MachineId::from_uuid(uuid)),
             Err(_) => return Err(NodeError::UnknownMachine { id }),
         },
+        ForkSource::Remote(_) if let Some(patch) = &request.patch => {
+            // An empty patch is rejected when it is opened, like any other invalid one.
+            ForkFrom::Patch(EncodedPatch::new(STANDARD.decode(patch.expose()).unwrap_or_default()))
+        }
         ForkSource::Remote(RemoteSource { image, holders }) => {
             let holders = holders.iter().map(|holder| holder.parse::<NodeAddress>()).collect::<Result<_, _>>()?;
             ForkFrom::Remote { image: image.parse::<Digest>()?, holders }

@@ -92,7 +92,7 @@ impl Forks {
         mut request: ForkRequest,
         gone: Gone<'_>,
     ) -> Result<ForkAnswer, OperationError> {
-        check_no_purpose(&request)?;
+        check_public_fields(&request)?;
         labels::check(&request)?;
         authorize(caller, &mut request)?;
         check_terms(caller, &request.terms, request.count)?;
@@ -235,7 +235,7 @@ impl Forks {
         if !network.trust.allows(peer, &tenant) {
             return Err(NodeError::NotTrusted { node: peer, tenant }.into());
         }
-        check_no_purpose(&request)?;
+        check_public_fields(&request)?;
         labels::decode_name(&mut request);
         labels::check(&request)?;
         let uses_node = !request.terms.publish.is_empty() || !request.terms.volumes.is_empty();
@@ -258,9 +258,10 @@ impl Forks {
     }
 }
 
-/// Refuses the field that only members of the cluster may set.
-fn check_no_purpose(request: &ForkRequest) -> Result<(), OperationError> {
-    request.purpose.as_ref().map_or(Ok(()), |_| Err(OperationError::Invalid("unknown field `purpose`".to_owned())))
+/// Refuses the fields that only members of the cluster may set.
+fn check_public_fields(request: &ForkRequest) -> Result<(), OperationError> {
+    let field = request.purpose.as_ref().map(|_| "purpose").or(request.patch.as_ref().map(|_| "patch"));
+    field.map_or(Ok(()), |field| Err(OperationError::Invalid(format!("unknown field `{field}`"))))
 }
 
 /// Restricts the request to the caller's tenant, and checks that the caller may name the holders of a remote image.

@@ -19,7 +19,6 @@ use membership::capacity::ROOM_TIMEOUT;
 use membership::peers::{Call, Message};
 use membership::placing::name_of;
 use membership::{ClusterError, LocalNode, OperationError, node_names};
-use node::engine::Expected;
 use node::service::{Capture, ForkSpec, Offer, remote_fork_timeout};
 use node::{MachineGuard, NodeError, Service};
 use serde::{Deserialize, Serialize};
@@ -162,11 +161,11 @@ impl Copies {
         let ids = Vec::from_iter(held.guards.iter().map(MachineGuard::id));
         let children = if is_here { machines } else { 0 };
         self.local.host().run_mutating(move |service| service.admit_captures(&ids, children)).await?;
-        Ok((blueprints, self.capture_at_once(&held.guards, Expected::AnyUse).await?))
+        Ok((blueprints, self.capture_at_once(&held.guards).await?))
     }
 
     /// No machine runs between the first capture and the last, so none has received anything that another has yet to send.
-    pub(crate) async fn capture_at_once(&self, guards: &[MachineGuard], expected: Expected) -> Result<Vec<Capture>, NodeError> {
+    pub(crate) async fn capture_at_once(&self, guards: &[MachineGuard]) -> Result<Vec<Capture>, NodeError> {
         let to_stop = if guards.len() > 1 && Guard::CommonPause.stands() { guards } else { &[] };
         let (interruptions, mut failure) =
             batch::partition(to_stop.iter().map(|guard| self.local.change(guard, Service::interrupt))).await;
@@ -174,7 +173,7 @@ impl Copies {
         let mut captures = Vec::new();
         if failure.is_none() {
             (captures, failure) =
-                batch::partition(guards.iter().zip(0..).map(|(guard, turn)| self.capture_one(guard, turn, expected))).await;
+                batch::partition(guards.iter().zip(0..).map(|(guard, turn)| self.capture_one(guard, turn))).await;
         }
 
         // The restarts must not wait in a queue.
@@ -189,11 +188,11 @@ impl Copies {
         }
     }
 
-    async fn capture_one(&self, guard: &MachineGuard, turn: u32, expected: Expected) -> Result<Capture, NodeError> {
+    async fn capture_one(&self, guard: &MachineGuard, turn: u32) -> Result<Capture, NodeError> {
         if !Guard::CommonPause.stands() {
             tokio::time::sleep(UNGUARDED_INTERVAL * turn).await;
         }
-        self.local.change(guard, move |service, guard| service.capture(guard, expected)).await
+        self.local.change(guard, move |service, guard| service.capture(guard)).await
     }
 
     pub(crate) async fn discard(&self, captures: Vec<Capture>) {

@@ -23,15 +23,6 @@ pub struct ForkOptions<'a> {
     pub waited: Duration,
 }
 
-/// The expected use of an image, which decides the form that a freeze gives it. Every form serves every use.
-#[derive(Clone, Copy, Debug)]
-pub enum Expected {
-    /// At most a few children on this node.
-    FewChildren,
-    /// Many children, or children on other nodes.
-    AnyUse,
-}
-
 /// A request for spare children, which were forked and given their identity in advance.
 #[derive(Clone, Copy, Debug)]
 pub struct SpareRequest {
@@ -92,6 +83,8 @@ pub struct ImageFacts {
     pub stored_bytes: u64,
     /// Size in bytes of its RAM without long runs of zeros, whether or not it is in memory.
     pub ram_bytes: u64,
+    /// Whether the image is a patch over another, so that its machine maps none of its own memory.
+    pub is_patch: bool,
     /// Whether children of this image support memory verification.
     pub verifiable: bool,
     /// The CPU that the image was created on, which its children require.

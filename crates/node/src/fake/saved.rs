@@ -78,6 +78,7 @@ pub(super) fn facts_of(stored: &StoredImage) -> ImageFacts {
         id: ImageId::from_uuid(Uuid::now_v7()),
         digest: Some(stored.digest()),
         tenant: stored.tenant().clone(),
+        is_patch: false,
         volumes: Vec::new(),
         egress: None,
         class: Class::new(memory, head.vcpu_count).expect("the head was made from a class"),

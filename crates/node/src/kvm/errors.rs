@@ -5,7 +5,7 @@ use rustix::io::Errno;
 use types::{ImageId, MachineId, NodeId};
 use vm::disk::DiskError;
 use vm::host_image::{AwaitError, OpenError};
-use vm::image::{LoadError, SaveError};
+use vm::image::{LoadError, SaveError, SentPatchError};
 use vm::pool::PoolError;
 
 use super::super::engine::{EngineError, ErrorKind};
@@ -48,6 +48,20 @@ pub(super) fn save_error(error: SaveError) -> EngineError {
         SaveError::Head(_) | SaveError::Manifest(_) => ErrorKind::BadImage,
     };
     EngineError { kind, message: error.to_string(), remedy: error.remedy().to_owned() }
+}
+
+pub(super) fn patch_error(error: SentPatchError) -> EngineError {
+    let (kind, remedy) = match &error {
+        SentPatchError::BaseIsNotPlain => (ErrorKind::UnknownImage, "branch the machine again"),
+        SentPatchError::Disk(_) => (ErrorKind::Store, "free space on the disk that holds the node's data directory"),
+        SentPatchError::Memory(source) if source.raw_os_error().is_some() => {
+            (ErrorKind::Exhausted, "kill other machines to free memory on the host")
+        }
+        SentPatchError::Memory(_) | SentPatchError::Invalid(_) | SentPatchError::State(_) => {
+            (ErrorKind::BadImage, "run the same version of farfork on both nodes")
+        }
+    };
+    EngineError { kind, message: error.to_string(), remedy: remedy.to_owned() }
 }
 
 pub(super) fn wrong_proof(message: String) -> EngineError {

@@ -11,14 +11,15 @@ use types::manifest::WorkingSetRun;
 use types::{Digest, ImageId, MachineId, Tenant};
 use uuid::Uuid;
 use vm::Class;
-use vm::image::Image;
+use vm::image::{Image, SentPatch, SentPatchError};
 use vm::probe::{self, Command};
 
-use super::errors::{load_error, pager_error, pool_error, save_error, unknown_image, wrong_proof};
+use super::errors::{load_error, pager_error, patch_error, pool_error, save_error, unknown_image, wrong_proof};
 use super::maintenance::LOW_MEMORY_BYTES;
 use super::table::KnownImage;
 use super::{EPOCH, KvmEngine, remote};
 use crate::engine::{EngineError, ErrorKind, Guest, ImageFacts, Images, OpenSpec, RESERVE_BYTES, Residency, Unshared};
+use crate::fitness::Fitness;
 use crate::guest::template::{BuildSpec, Stage};
 use crate::pager::Usage;
 use crate::storage::IdleTimeouts;
@@ -178,6 +179,25 @@ impl Images for KvmEngine {
         let Some(open) = self.known(image)?.open else { return Ok(None) };
         let provisional = open.make_provisional().map_err(save_error)?;
         Ok(provisional.map(|provisional| provisional.digest))
+    }
+
+    fn encode_patch(&self, image: ImageId, is_held: &dyn Fn(Digest) -> bool) -> Result<Option<Vec<u8>>, EngineError> {
+        let open = self.known(image)?.open.filter(|open| SentPatch::base_of(open).is_some_and(is_held));
+        let Some(open) = open else { return Ok(None) };
+        SentPatch::encode(&open).map_err(|error| save_error(error.into()))
+    }
+
+    fn open_patch(&self, tenant: &Tenant, patch: &[u8]) -> Result<ImageFacts, EngineError> {
+        let patch = SentPatch::decode(patch).map_err(patch_error)?;
+
+        let known = self.lock().best_copy(tenant, patch.base(), Fitness::Whole);
+        let Some(KnownImage { open: Some(base), pattern_pages, .. }) = known else {
+            return Err(patch_error(SentPatchError::BaseIsNotPlain));
+        };
+
+        self.check_memory(base.class(), 1)?;
+        let image = self.pool.open_patch(patch, &base).map_err(patch_error)?;
+        self.keep(KnownImage::new(image, tenant.clone(), pattern_pages))
     }
 
     fn residency(&self, image: ImageId) -> Result<Residency, EngineError> {

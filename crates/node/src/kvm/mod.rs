@@ -40,8 +40,8 @@ use vm::{Class, Pool};
 use super::cpu::CpuChoice;
 use super::data::DataDirectory;
 use super::engine::{
-    Ended, Engine, EngineError, ErrorKind, Expected, ForkOptions, ForkTimes, Forked, Freeze, Identify, ImageFacts, Machines,
-    PoolFacts, SpareRequest, Usage,
+    Ended, Engine, EngineError, ErrorKind, ForkOptions, ForkTimes, Forked, Freeze, Identify, ImageFacts, Machines, PoolFacts,
+    SpareRequest, Usage,
 };
 use super::guest::identity::Identified;
 use super::guest::quiet::quiet_time;
@@ -395,21 +395,11 @@ impl Machines for KvmEngine {
         }
     }
 
-    fn freeze(
-        &self,
-        machine: MachineId,
-        egress: Option<api::wire::Egress>,
-        expected: Expected,
-    ) -> Result<(ImageFacts, Freeze), EngineError> {
+    fn freeze(&self, machine: MachineId, egress: Option<api::wire::Egress>) -> Result<(ImageFacts, Freeze), EngineError> {
         let Running { tenant, pattern_pages, .. } = self.running(machine)?;
         let jailed = self.awake(machine)?;
-        let restrictions = crate::egress::encode(egress.as_ref());
-        let frozen = match expected {
-            Expected::FewChildren => jailed.freeze_for_few(restrictions),
-            Expected::AnyUse => jailed.freeze_with(restrictions),
-        };
+        let frozen = jailed.freeze_or_patch(crate::egress::encode(egress.as_ref())).map_err(pool_error)?;
 
-        let frozen = frozen.map_err(pool_error)?;
         let mut known = KnownImage::new(frozen.image, tenant, pattern_pages);
         known.machine = Some(machine);
         let facts = self.keep(known)?;

@@ -145,6 +145,7 @@ impl KnownImage {
             own_bytes: bytes(Image::own_bytes)?,
             stored_bytes: bytes(Image::stored_bytes)?,
             ram_bytes: self.ram_bytes,
+            is_patch: self.open.as_ref().is_some_and(|image| image.is_patch()),
             verifiable: self.pattern_pages.is_some(),
             cpu: self.cpu.clone(),
             volumes: self.volumes.clone(),
@@ -278,6 +279,11 @@ impl Cache {
             tracing::debug!(images = closed.len(), freed, "closed unused images");
             drop(closed);
             self.pager.sweep();
+
+            // A patch has kept its base in use.
+            if freed < bytes {
+                freed += self.release(bytes - freed, timeouts);
+            }
         }
         freed
     }

@@ -30,7 +30,7 @@ impl Service {
                 self.machines.registry.running_machine(*id)?;
                 self.machines.changed_bytes(*id)
             }
-            ForkFrom::Template(_) | ForkFrom::Image(_) | ForkFrom::Remote { .. } => 0,
+            ForkFrom::Template(_) | ForkFrom::Image(_) | ForkFrom::Remote { .. } | ForkFrom::Patch(_) => 0,
         };
         self.machines.check_room("the fork", image_bytes.saturating_add(children.saturating_mul(MACHINE_BYTES_MIN)))
     }

@@ -7,7 +7,6 @@ use types::{FullName, ImageId};
 
 use super::machines::Machines;
 use super::{Offer, Service};
-use crate::engine::Expected;
 use crate::error::NodeError;
 use crate::lifecycle::{Step, transition};
 use crate::registry::{Image, MachineGuard};
@@ -57,8 +56,8 @@ impl Service {
     ///
     /// # Errors
     /// [`NodeError`] if the machine has ended or cannot be frozen.
-    pub fn capture(&self, guard: &MachineGuard, expected: Expected) -> Result<Capture, NodeError> {
-        self.freeze_branch(guard.id(), expected).map(|(image, _)| Capture(image))
+    pub fn capture(&self, guard: &MachineGuard) -> Result<Capture, NodeError> {
+        self.freeze_branch(guard.id()).map(|(image, _)| Capture(image))
     }
 
     /// Records that all children of a capture have been started on this node. Does not block.

@@ -40,6 +40,7 @@ impl Service {
             }),
             ForkFrom::Template(name) => self.images.named_image(name).map(size_of),
             ForkFrom::Remote { image, .. } => of_image(&image.to_string()),
+            ForkFrom::Patch(patch) => of_image(&patch.digest().to_string()),
         };
         let (image_bytes, vcpus) = size.unwrap_or((0, 1));
         let new_bytes = if matches!(spec.from, ForkFrom::Guest(..)) { image_bytes / 4 } else { 0 };

@@ -11,15 +11,12 @@ use vm::Class;
 use vm::class::Devices;
 
 use super::{Service, check_count};
-use crate::engine::{Expected, Freeze, Guest, ImageFacts, OpenSpec, no_guest_network};
+use crate::engine::{Freeze, Guest, ImageFacts, OpenSpec, no_guest_network};
 use crate::error::NodeError;
 use crate::peers::HOLDERS_MAX;
 use crate::registry::{Image, Origin};
 use crate::settings::{MachineSettings, check_mount, mount_error};
 use api::NodeAddress;
-
-/// A branch with more children than this gets a layer, which they share, even if its machine has written little.
-const FEW_CHILDREN_MAX: u64 = 8;
 
 /// Base timeout for a fork on another node. That node first has to fetch the image's head (its metadata) and start worker
 /// processes.
@@ -65,6 +62,16 @@ pub enum ForkFrom {
         /// The nodes that hold the image; 1 to [`HOLDERS_MAX`].
         holders: Vec<NodeAddress>,
     },
+    /// The image of a small branch, which another node has sent with its request.
+    Patch(EncodedPatch),
+}
+
+/// An image that is encoded as a patch over another, which both nodes have.
+#[derive(Clone, derive_more::Debug)]
+#[debug("EncodedPatch({digest})")]
+pub struct EncodedPatch {
+    bytes: Arc<[u8]>,
+    digest: Digest,
 }
 
 /// The result of a fork.
@@ -88,6 +95,26 @@ pub struct ForkReport {
 #[must_use]
 pub fn remote_fork_timeout(children: u64) -> Duration {
     REMOTE_FORK_TIMEOUT + REMOTE_FORK_TIMEOUT_PER_CHILD * u32::try_from(children).unwrap_or(u32::MAX)
+}
+
+impl EncodedPatch {
+    /// Wraps the encoding of a patch, which is validated when it is opened.
+    #[must_use]
+    pub fn new(bytes: Vec<u8>) -> Self {
+        Self { digest: Digest::of(&bytes), bytes: bytes.into() }
+    }
+
+    /// Returns the encoding.
+    #[must_use]
+    pub fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    /// Returns the digest of the encoding, which is the image's provisional digest on both nodes.
+    #[must_use]
+    pub fn digest(&self) -> Digest {
+        self.digest
+    }
 }
 
 impl ForkSpec {
@@ -119,8 +146,7 @@ impl Service {
             return Err(NodeError::NoNat);
         }
         self.admit_fork(spec, spec.count)?;
-        let expected = if spec.count <= FEW_CHILDREN_MAX { Expected::FewChildren } else { Expected::AnyUse };
-        let (image, freeze) = self.origin_of(spec, expected)?;
+        let (image, freeze) = self.origin_of(spec)?;
         self.images.mark_used(image.facts.id);
         let image_after = began.elapsed();
         let checked = check_image(&image, spec).and_then(|()| check_mounts(&image.facts, &spec.settings));
@@ -176,13 +202,13 @@ impl Service {
     }
 
     /// Freezes a machine into an image whose children are its branches.
-    pub(super) fn freeze_branch(&self, id: MachineId, expected: Expected) -> Result<(Image, Freeze), NodeError> {
-        let (facts, freeze) = self.machines.freeze(id, expected)?;
+    pub(super) fn freeze_branch(&self, id: MachineId) -> Result<(Image, Freeze), NodeError> {
+        let (facts, freeze) = self.machines.freeze(id)?;
         let inheritance = self.machines.inheritance(id, facts.id);
         Ok((self.images.register(Image { inheritance, ..Image::new(facts, Origin::Machine(id), None) }), freeze))
     }
 
-    pub(super) fn origin_of(&self, spec: &ForkSpec, expected: Expected) -> Result<(Image, Option<Freeze>), NodeError> {
+    pub(super) fn origin_of(&self, spec: &ForkSpec) -> Result<(Image, Option<Freeze>), NodeError> {
         let tenant = || spec.tenant.clone().unwrap_or_default();
         match &spec.from {
             ForkFrom::Guest(guest, class) => {
@@ -191,7 +217,7 @@ impl Service {
             }
             ForkFrom::Image(given) => Ok((self.images.find(given, spec.tenant.as_ref())?, None)),
             ForkFrom::Template(name) => Ok((self.images.template_image(name)?, None)),
-            ForkFrom::Machine(id) => self.freeze_branch(*id, expected).map(|(image, freeze)| (image, Some(freeze))),
+            ForkFrom::Machine(id) => self.freeze_branch(*id).map(|(image, freeze)| (image, Some(freeze))),
             ForkFrom::Remote { image, holders } => {
                 self.network()?;
                 if holders.is_empty() || holders.len() > HOLDERS_MAX {
@@ -203,6 +229,7 @@ impl Service {
                 let provisional_digest = (facts.digest != Some(*image)).then_some(*image);
                 Ok((self.images.register(Image { provisional_digest, ..Image::new(facts, Origin::Remote, None) }), None))
             }
+            ForkFrom::Patch(patch) => Ok((self.images.open_patch(&tenant(), patch)?, None)),
         }
     }
 }

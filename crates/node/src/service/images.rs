@@ -10,6 +10,7 @@ use control::state::ImageKey;
 use parking_lot::Mutex;
 use types::{CpuProfile, Digest, FullName, ImageId, MachineId, Name, Tenant};
 
+use super::fork::EncodedPatch;
 use super::retention::Leftover;
 use crate::engine::{Engine, ImageFacts, OpenSpec, Residency};
 use crate::error::NodeError;
@@ -452,6 +453,18 @@ impl Images {
     /// Sets the function that names the other nodes from which an image's lost blobs are repaired. It must not block.
     pub fn set_holders(&self, holders: impl Fn(&Tenant, Digest) -> Vec<SocketAddr> + Send + Sync + 'static) {
         self.engine.set_holders(Box::new(holders));
+    }
+
+    /// Opens a patch that another node has sent, unless it is open.
+    pub(super) fn open_patch(&self, tenant: &Tenant, patch: &EncodedPatch) -> Result<Image, NodeError> {
+        let provisional_digest = Some(patch.digest());
+        let is_copy = |image: &Image| image.facts.tenant == *tenant && image.provisional_digest == provisional_digest;
+        if let Some(image) = self.registry.images_where(is_copy).pop() {
+            return Ok(image);
+        }
+
+        let facts = self.engine.open_patch(tenant, patch.bytes())?;
+        Ok(self.register(Image { provisional_digest, ..Image::new(facts, Origin::Remote, None) }))
     }
 
     /// Opens an image that other nodes hold.

@@ -20,7 +20,7 @@ use super::idle::Activity;
 use super::images::residency_of;
 use super::memory::Accounts;
 use super::{Outcome, batch_outcome, in_parallel};
-use crate::engine::{Ended, Engine, EngineError, ErrorKind, Expected, Freeze, ImageFacts, Residency, Usage};
+use crate::engine::{Ended, Engine, EngineError, ErrorKind, Freeze, ImageFacts, Residency, Usage};
 use crate::error::NodeError;
 use crate::metrics;
 use crate::registry::{EXPIRED, Machine, MachineGuard, Registry};
@@ -357,12 +357,12 @@ impl Machines {
     }
 
     /// Freezes a running machine. Its vCPUs may be stopped, and its agent is not needed.
-    pub(super) fn freeze(&self, id: MachineId, expected: Expected) -> Result<(ImageFacts, Freeze), NodeError> {
+    pub(super) fn freeze(&self, id: MachineId) -> Result<(ImageFacts, Freeze), NodeError> {
         let mounting = self.registry.running_machine(id)?.mounting;
         let _no_mounts = mounting.read();
 
         let egress = self.registry.running_machine(id)?.egress_lists();
-        let (facts, freeze) = self.engine.freeze(id, egress, expected)?;
+        let (facts, freeze) = self.engine.freeze(id, egress)?;
         metrics::frozen(&freeze);
         Ok((facts, freeze))
     }

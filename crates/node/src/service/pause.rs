@@ -1,11 +1,10 @@
 //! Saves machines to disk, either as a snapshot or in order to pause them.
 
-use control::catalog::{Kind, names};
+use control::catalog::names;
 use control::state::ImageKey;
 use types::{FullName, MachineId, Reason};
 
 use super::{ImageView, Service};
-use crate::engine::Expected;
 use crate::error::NodeError;
 use crate::registry::{Image, MachineGuard, Origin};
 
@@ -16,9 +15,7 @@ impl Service {
     /// [`NodeError`] if the machine cannot be frozen or saved. Without `allows_variables`, also if a program holds the machine's
     /// variables. Nothing is left behind.
     pub fn snapshot(&self, id: MachineId, name: &FullName, allows_variables: bool) -> Result<ImageView, NodeError> {
-        // A machine whose checkpoint is a patch can still be parked.
-        let expected = if Kind::of(&name.name) == Kind::Checkpoint { Expected::FewChildren } else { Expected::AnyUse };
-        let image = self.freeze_to_save(id, expected)?;
+        let image = self.freeze_to_save(id)?;
 
         if !allows_variables {
             self.machines.check_new_image(&image).inspect_err(|_| self.discard_image(&image))?;
@@ -35,12 +32,12 @@ impl Service {
     pub fn stop_and_save(&self, guard: &MachineGuard) -> Result<ImageKey, NodeError> {
         let id = guard.id();
         self.stop_vcpus(guard)?;
-        let image = self.freeze_to_save(id, Expected::AnyUse)?;
+        let image = self.freeze_to_save(id)?;
         self.save_frozen(&image, |key| names::paused(id, key))
     }
 
-    fn freeze_to_save(&self, id: MachineId, expected: Expected) -> Result<Image, NodeError> {
-        let (facts, _) = self.machines.freeze(id, expected)?;
+    fn freeze_to_save(&self, id: MachineId) -> Result<Image, NodeError> {
+        let (facts, _) = self.machines.freeze(id)?;
         Ok(self.images.register_image(facts, Origin::Machine(id), None))
     }
 

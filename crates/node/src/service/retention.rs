@@ -62,7 +62,7 @@ impl Images {
 
         match (&spec.from, inheritance) {
             (_, Some(inheritance)) if is_checkpoint(inheritance) => self.add_leftover(id, LeftBy::CheckpointFork),
-            (ForkFrom::Machine(_), _) => self.add_leftover(id, LeftBy::Branch),
+            (ForkFrom::Machine(_) | ForkFrom::Patch(_), _) => self.add_leftover(id, LeftBy::Branch),
             (ForkFrom::Remote { holders, .. }, Some(Inheritance { parent, state, .. })) => {
                 self.add_leftover(id, LeftBy::Branch);
                 self.registry.add_branch(Series { parent: *parent, reader: None }, *state, id);
@@ -226,10 +226,10 @@ impl Images {
         self.leftovers.lock().insert(image, Leftover { origin, unused_since: None });
     }
 
-    /// Returns the last image of each machine of this node. The machine maps its layers, so removing it would free little.
+    /// Returns the last layered image of each machine of this node. The machine maps its layers, so removing it would free little.
     fn last_images(&self) -> HashSet<ImageId> {
         let mut last = HashMap::new();
-        for image in self.registry.images_where(|image| matches!(image.origin, Origin::Machine(_))) {
+        for image in self.registry.images_where(|image| matches!(image.origin, Origin::Machine(_)) && !image.facts.is_patch) {
             if let Origin::Machine(parent) = image.origin {
                 last.insert(parent, image.facts.id);
             }

@@ -7,7 +7,6 @@ use control::quota::{Amounts, Holdings};
 use types::Tenant;
 
 use super::{ForkFrom, ForkSpec, Machines, Service};
-use crate::engine::Expected;
 use crate::error::NodeError;
 use crate::events::EventLog;
 use crate::registry::Metered;
@@ -47,7 +46,7 @@ impl Service {
             ForkFrom::Template(name) => Some(name.tenant.clone()),
             ForkFrom::Image(given) => self.images.registry.image(given).ok().map(|image| image.facts.tenant),
             ForkFrom::Machine(id) => self.machines.registry.machine(*id).ok().map(|machine| machine.tenant),
-            ForkFrom::Guest(..) | ForkFrom::Remote { .. } => None,
+            ForkFrom::Guest(..) | ForkFrom::Remote { .. } | ForkFrom::Patch(_) => None,
         };
         spec.tenant.clone().or_else(of_source).unwrap_or_default()
     }
@@ -60,7 +59,7 @@ impl Service {
         let class = match &spec.from {
             ForkFrom::Guest(_, class) => *class,
             ForkFrom::Machine(id) => self.machines.registry.machine(*id)?.class,
-            _ => self.origin_of(spec, Expected::AnyUse)?.0.facts.class,
+            _ => self.origin_of(spec)?.0.facts.class,
         };
         let (memory_bytes, vcpus) = (class.memory().bytes(), class.vcpu_count().into());
         Ok(Amounts { reserved: self.claim_of(spec), memory_bytes, vcpus, builds: 0 })

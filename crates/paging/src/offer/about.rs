@@ -19,14 +19,13 @@ impl About {
     /// Encodes the metadata for a reader.
     pub fn encode(&self) -> Vec<u8> {
         let nonce = self.nonce.map(|nonce| nonce.0);
-        // The flag announces patches. Nodes of version 1.0.0, which has the same log format, expect it.
-        postcard::to_vec(&(self.pattern_pages, true, &self.related, nonce)).expect("metadata serializes")
+        postcard::to_vec(&(self.pattern_pages, &self.related, nonce)).expect("metadata serializes")
     }
 
     /// Decodes a holder's metadata. Returns the default if it is invalid.
     pub fn decode(bytes: &[u8]) -> Self {
-        let decoded = postcard::from_bytes::<(Option<u64>, bool, Vec<Digest>, Option<[u8; 16]>)>(bytes);
-        let (pattern_pages, _, related, nonce) = decoded.unwrap_or_default();
+        let decoded = postcard::from_bytes::<(Option<u64>, Vec<Digest>, Option<[u8; 16]>)>(bytes);
+        let (pattern_pages, related, nonce) = decoded.unwrap_or_default();
 
         // Treat 0 pages as no pattern, since verifying 0 pages would always succeed.
         Self { pattern_pages: pattern_pages.filter(|pages| *pages > 0), related, nonce: nonce.map(Nonce) }
@@ -42,7 +41,7 @@ mod tests {
         let about = About { pattern_pages: Some(7), related: vec![Digest::of(b"earlier")], nonce: Some(Nonce([3; 16])) };
         let bytes = about.encode();
         assert_eq!(About::decode(&bytes), about);
-        assert_eq!(bytes[..4], [1, 7, 1, 1]);
+        assert_eq!(bytes[..3], [1, 7, 1]);
 
         for len in 0..bytes.len() {
             assert_eq!(About::decode(&bytes[..len]), About::default());

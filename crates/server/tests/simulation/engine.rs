@@ -250,12 +250,7 @@ impl Machines for SimulatedEngine {
         ids.iter().map(start).collect()
     }
 
-    fn freeze(
-        &self,
-        machine: MachineId,
-        _: Option<api::wire::Egress>,
-        _: node::engine::Expected,
-    ) -> Result<(ImageFacts, Freeze), EngineError> {
+    fn freeze(&self, machine: MachineId, _: Option<api::wire::Egress>) -> Result<(ImageFacts, Freeze), EngineError> {
         let image = new_image(&self.store, self.with_guest(machine, |guest| guest.memory)?, self.world.uuid())?;
         if let Some(Volume { mount, store: Some(store), .. }) = self.with_guest(machine, |guest| guest.volume.clone())? {
             let digest = store.keep().ok_or_else(|| error(ErrorKind::Store, machine))?;
@@ -497,6 +492,7 @@ fn facts(world: &World, id: ImageId, stored: &StoredImage) -> ImageFacts {
         tenant: stored.tenant().clone(),
         class: Class::with_devices(memory_size(), 1, devices).unwrap(),
         depth: 0,
+        is_patch: false,
         own_bytes: bytes,
         stored_bytes: bytes,
         ram_bytes: bytes,

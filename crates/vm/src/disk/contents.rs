@@ -1,6 +1,6 @@
 //! The content of a disk at one instant: a base, and the extents that were written over it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
@@ -91,6 +91,13 @@ impl Disk {
             let first = HashPage::first_extent(*number).0;
             page.extents.keys().filter_map(move |position| Some(ExtentIndex(first + u32::try_from(*position).ok()?)))
         })
+    }
+
+    /// Lists the extents that may differ from `original`. Returns `None` unless both have the same base.
+    pub(crate) fn changes_since(&self, original: &Self) -> Option<BTreeSet<ExtentIndex>> {
+        let written = self.written_extents().chain(original.written_extents());
+        let changed = written.filter(|extent| !self.has_extent_of(original, *extent));
+        Arc::ptr_eq(&self.base, &original.base).then(|| changed.collect())
     }
 
     /// Lists the extents in a range of bytes that may have data, some of them twice. The range must consist of whole extents.

@@ -23,7 +23,7 @@ use types::{EXTENT_LEN, EXTENT_SIZE, ExtentIndex, PAGE_SIZE, Source};
 use super::changes::Changes;
 use super::copier_link::CopierLink;
 use super::loose::PAGE_LEN;
-use super::plan::{Policy, plan, plan_loosely};
+use super::plan::{Policy, plan, plan_written};
 use super::{ImageRegion, Layer};
 use crate::counters::COPIED_BYTES;
 use crate::host_image::{AwaitError, HostImage};
@@ -92,9 +92,9 @@ impl Assembly {
         Self::planned(inputs, plan)
     }
 
-    /// Like [`Self::new`], but makes all pages loose that can be.
-    pub(crate) fn of_loose_pages(inputs: Inputs<'_>) -> Self {
-        Self::planned(inputs, plan_loosely)
+    /// Like [`Self::new`], but the new layers take the written extents, and nothing is folded or compacted.
+    pub(super) fn of_written_extents(inputs: Inputs<'_>) -> Self {
+        Self::planned(inputs, plan_written)
     }
 
     fn planned(inputs: Inputs<'_>, plan: fn(&ImageRegion, &Changes, Policy) -> Overlay) -> Self {

@@ -82,6 +82,18 @@ impl LoosePages {
         }
     }
 
+    /// Starts an extent with the pages that `other` has there, unless one of them is not in `mask`. Both must have the same content
+    /// beneath their loose pages. Call this before each [`Self::update`].
+    pub(super) fn share(&mut self, other: &Self, extent: ExtentIndex, mask: u16) {
+        if self.account.is_none() {
+            self.account.clone_from(&other.account);
+        }
+
+        if let Some(shared) = other.extents.get(&extent).filter(|shared| shared.mask & !mask == 0) {
+            self.extents.insert(extent, Arc::clone(shared));
+        }
+    }
+
     /// Returns the loose pages of those extents that `is_kept` selects.
     pub(super) fn filtered(&self, is_kept: impl Fn(ExtentIndex) -> bool) -> Self {
         let kept = self.extents.iter().filter(|(extent, _)| is_kept(**extent));

@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use parking_lot::Mutex;
 use thiserror::Error;
 use types::manifest::WorkingSetRun;
-use types::{CpuProfile, Digest, EXTENT_SIZE, ExtentMap, GuestAddress, Head, ImageId, Manifest, RegionKind};
+use types::{CpuProfile, Digest, EXTENT_SIZE, ExtentIndex, ExtentMap, GuestAddress, Head, ImageId, Manifest};
 use uuid::Uuid;
 
 use crate::class::{Class, VcpuCountError};
@@ -25,7 +25,7 @@ use crate::state::{MachineState, StateError};
 use assembly::{Assembly, Incomplete};
 use checked::Checked;
 use dependent::{Dependent, Dependents};
-use patch::Patch;
+use patched::Patched;
 use wire::WireImage;
 
 pub(crate) mod assembly;
@@ -40,12 +40,15 @@ mod layer;
 pub mod load;
 pub(crate) mod loose;
 pub mod manifest;
+mod parallel;
 pub(crate) mod patch;
+pub(crate) mod patched;
 mod plan;
 mod provisional;
 mod region;
 mod resident;
 pub mod save;
+pub(crate) mod sent_patch;
 pub(crate) mod unchanged;
 mod volumes;
 pub mod wire;
@@ -59,6 +62,7 @@ pub use provisional::{Nonce, Provisional};
 pub use region::ImageRegion;
 pub use resident::resident_bytes;
 pub use save::{SaveError, save};
+pub use sent_patch::{SentPatch, SentPatchError};
 
 /// An immutable snapshot of a machine.
 #[derive(Debug)]
@@ -100,7 +104,7 @@ pub struct Image {
     /// The assembly of the top layers, if the image was put to use before they were complete.
     assembly: Option<Arc<Assembly>>,
     /// Set if children start from another image and a patch. The regions have the same content, for all other uses.
-    patch: Option<(Arc<Self>, Patch)>,
+    patched: Option<Patched>,
     /// The file that keeps the translated code of its children.
     pub(crate) code_path: OnceLock<PathBuf>,
     dependents: Dependents,
@@ -172,7 +176,7 @@ impl Image {
             host_image,
             is_opened: false,
             assembly: None,
-            patch: None,
+            patched: None,
             code_path: OnceLock::new(),
             dependents: Dependents::default(),
         }
@@ -251,26 +255,6 @@ impl Image {
         Self { assembly: Some(assembly), ..self }
     }
 
-    /// Records that a new image equals `base` with a patch.
-    pub(crate) fn with_patch(self, base: Arc<Self>, patch: Patch) -> Self {
-        Self { patch: Some((base, patch)), ..self }
-    }
-
-    /// Returns the image whose memory the children map: the base of this one's patch, or else this one.
-    pub(crate) fn patch_base(self: &Arc<Self>) -> &Arc<Self> {
-        self.patch.as_ref().map_or(self, |(base, _)| base)
-    }
-
-    pub(crate) fn patch(&self) -> Option<&Patch> {
-        self.patch.as_ref().map(|(_, patch)| patch)
-    }
-
-    /// Whether the children start from another image and a patch.
-    #[must_use]
-    pub fn is_patch(&self) -> bool {
-        self.patch.is_some()
-    }
-
     pub(crate) fn assembly(&self) -> Option<&Arc<Assembly>> {
         self.assembly.as_ref()
     }
@@ -344,13 +328,15 @@ impl Image {
     pub fn last_changes(&self, most: u32) -> Vec<WorkingSetRun> {
         let mut runs = Vec::new();
         for (number, region) in (0u8..).zip(&self.regions).filter(|(_, region)| region.layers().len() > 1) {
-            let is_newest =
-                |source| matches!(source, types::Source::Layer(layer) if usize::from(layer.0) + 1 == region.layers().len());
-            let newest = region.map().data_runs().filter(|run| is_newest(run.source));
-            runs.extend(newest.map(|run| WorkingSetRun {
+            let mut changed = region.own_extents();
+            if self.is_patch() {
+                changed.extend(manifest::ranges(region.loose.extents().map(|(extent, _)| extent.0)));
+            }
+
+            runs.extend(changed.into_iter().map(|extents| WorkingSetRun {
                 region: number,
-                start: run.start,
-                count: run.extents().end - run.start.0,
+                start: ExtentIndex(extents.start),
+                count: extents.end - extents.start,
             }));
         }
         if runs.iter().map(|run| run.count).sum::<u32>() > most { Vec::new() } else { runs }
@@ -401,11 +387,7 @@ impl Image {
 
     /// Returns the region that contains a guest address, and the offset in it.
     fn locate(&self, address: GuestAddress) -> Option<(usize, u64)> {
-        self.regions.iter().enumerate().find_map(|(number, region)| {
-            let RegionKind::Ram(start) = region.kind else { return None };
-            let bytes = u64::from(region.map.extent_count()) * EXTENT_SIZE;
-            Some((number, address.0.checked_sub(start.0).filter(|offset| *offset < bytes)?))
-        })
+        region::locate(&self.regions, address)
     }
 
     /// Reads bytes that lie within one extent. Returns `false` if they are outside RAM or not resident.
@@ -478,12 +460,13 @@ impl Image {
         &self.state.restrictions
     }
 
-    /// Bytes of memory in the layers that were made for this image, without those of its parents.
+    /// Bytes of memory in the layers or the patch that were made for this image, without those of its parents.
     ///
     /// # Errors
     /// If `fstat` fails.
     pub fn own_bytes(&self) -> io::Result<u64> {
-        self.regions.iter().filter_map(|region| region.layers.last()).map(|layer| memfd::stored_bytes(layer.memfd())).sum()
+        let layers = self.regions.iter().filter_map(|region| region.layers.last());
+        layers.map(|layer| memfd::stored_bytes(layer.memfd())).chain([self.patched_bytes()]).sum()
     }
 
     /// Bytes of memory in all of the image's layers, including those shared with its ancestors.
@@ -491,7 +474,8 @@ impl Image {
     /// # Errors
     /// If `fstat` fails.
     pub fn stored_bytes(&self) -> io::Result<u64> {
-        self.regions.iter().flat_map(|region| &region.layers).map(|layer| memfd::stored_bytes(layer.memfd())).sum()
+        let layers = self.regions.iter().flat_map(|region| &region.layers);
+        layers.map(|layer| memfd::stored_bytes(layer.memfd())).chain([self.patched_bytes()]).sum()
     }
 }
 

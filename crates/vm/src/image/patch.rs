@@ -1,7 +1,7 @@
 //! Patches: the 64-byte lines of a machine's memory that differ from its image.
 //!
-//! The node makes a patch from the pages that a worker has copied, and a new worker applies it. So the node never parses one. The
-//! format is a series of records, and is never stored:
+//! The node makes a patch from the pages that a worker has copied, or [receives](super::sent_patch) it from another node. A new
+//! worker applies it. The format is a series of records in ascending order, and is never stored:
 //!
 //! | bytes | field |
 //! |---|---|
@@ -14,6 +14,7 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
+use serde::{Deserialize, Serialize};
 use types::{EXTENT_LEN, EXTENT_PAGES, GuestAddress, PAGE_SIZE, RegionKind};
 
 use super::ImageRegion;
@@ -26,47 +27,98 @@ use crate::sys::guest_memory::GuestMemory;
 /// Maximum number of pages that a machine may have written to become a patch: 8 MiB. Each costs a page fault when it is applied.
 pub(crate) const PAGES_MAX: u64 = 2048;
 const LINE_LEN: usize = 64;
+const HEADER_LEN: u64 = 16;
 
-/// A compressed patch.
-#[derive(derive_more::Debug)]
+/// A compressed patch. After deserializing one, call [`Patch::check`].
+#[derive(Clone, derive_more::Debug, Serialize, Deserialize)]
 #[debug("Patch({page_count} pages)")]
 pub(crate) struct Patch {
+    #[serde(with = "serde_bytes")]
     compressed: Box<[u8]>,
     len: usize,
     page_count: u64,
 }
 
+/// A page that differs from the image.
+pub(crate) struct ChangedPage<'a> {
+    /// The index of its region.
+    pub(crate) region: usize,
+    /// Its number within the region.
+    pub(crate) page: u64,
+    pub(crate) bytes: &'a [u8; PAGE_LEN],
+}
+
 impl Patch {
-    /// Compares written pages with the regions of an image, and removes those that are equal from `changes`. There is a file for
-    /// each region, which has the pages at their offsets.
-    pub(crate) fn between(regions: &[ImageRegion], changes: &mut [Changes], files: &[File]) -> io::Result<Self> {
+    /// Compares written pages with the regions of an image. `pages` has them one after another, in ascending order. `on_change` is
+    /// called for each that differs.
+    pub(crate) fn between(
+        regions: &[ImageRegion],
+        changes: &[Changes],
+        pages: &File,
+        mut on_change: impl FnMut(ChangedPage<'_>) -> io::Result<()>,
+    ) -> io::Result<Self> {
         let mut records = Vec::new();
+        let mut page_count = 0;
         let mut old = vec![0; EXTENT_LEN];
         let mut new = vec![0; EXTENT_LEN];
+        let mut offset = 0;
 
-        for ((region, changes), file) in regions.iter().zip(&mut *changes).zip(files) {
+        for (number, (region, changes)) in regions.iter().zip(changes).enumerate() {
             let RegionKind::Ram(start) = region.kind() else { unreachable!("an image's regions are RAM") };
-            let written = std::mem::take(&mut changes.written);
 
-            for pages in runs_within_extents(&written) {
-                let len = pages.clone().count() * PAGE_LEN;
-                file.read_exact_at(&mut new[..len], pages.start * PAGE_SIZE)?;
-                if !region.read_at(pages.start * PAGE_SIZE, &mut old[..len]) {
-                    return Err(io::Error::other("a page of the image cannot be read"));
-                }
+            for run in runs_within_extents(&changes.written) {
+                let len = run.clone().count() * PAGE_LEN;
+                pages.read_exact_at(&mut new[..len], offset)?;
+                offset += len as u64;
+                read_pages(region, run.start, &mut old[..len])?;
 
                 let versions = old.as_chunks::<PAGE_LEN>().0.iter().zip(new.as_chunks::<PAGE_LEN>().0);
-                for (page, (old, new)) in pages.zip(versions).filter(|(_, (old, new))| old != new) {
+                for (page, (old, new)) in run.zip(versions).filter(|(_, (old, new))| old != new) {
                     append_record(&mut records, GuestAddress(start.0 + page * PAGE_SIZE), old, new);
-                    changes.written.insert(page..page + 1);
+                    page_count += 1;
+                    on_change(ChangedPage { region: number, page, bytes: new })?;
                 }
             }
         }
 
-        let page_count = Changes::written_count(changes);
         // A copy of the exact size, since shrinking the buffer would leave holes in the heap.
         let compressed = lz4_flex::block::compress(&records).as_slice().into();
         Ok(Self { compressed, len: records.len(), page_count })
+    }
+
+    /// Validates a patch from another node against the regions of its image, and calls `on_change` for each of its pages.
+    pub(crate) fn check(
+        &self,
+        regions: &[ImageRegion],
+        mut on_change: impl FnMut(ChangedPage<'_>) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let invalid = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what);
+        if self.page_count > PAGES_MAX || self.len as u64 > self.page_count * (HEADER_LEN + PAGE_SIZE) {
+            return Err(invalid("the patch is too large"));
+        }
+
+        let records = self.records()?;
+        let mut rest = &records[..];
+        let mut previous = None;
+        let mut bytes = [0; PAGE_LEN];
+
+        for _ in 0..self.page_count {
+            let (address, mask) = read_header(&mut rest)?;
+            let place = super::region::locate(regions, address).filter(|(_, offset)| offset % PAGE_SIZE == 0);
+            let Some((region, offset)) = place.filter(|_| previous < Some(address.0)) else {
+                return Err(invalid("a page of the patch is outside RAM, or out of order"));
+            };
+            previous = Some(address.0);
+
+            let page = offset / PAGE_SIZE;
+            read_pages(&regions[region], page, &mut bytes)?;
+            for lines in bit_runs(mask) {
+                rest.read_exact(&mut bytes[bytes_of(&lines)])?;
+            }
+            on_change(ChangedPage { region, page, bytes: &bytes })?;
+        }
+
+        if rest.is_empty() { Ok(()) } else { Err(invalid("the patch has more pages than it states")) }
     }
 
     /// Returns the memory that the patch takes.
@@ -81,13 +133,20 @@ impl Patch {
 
     /// Returns a memfd with the records, for [`apply`].
     pub(crate) fn to_file(&self) -> io::Result<File> {
-        let mut records = vec![0; self.len];
-        lz4_flex::block::decompress_into(&self.compressed, &mut records).map_err(io::Error::other)?;
-
         let file = memfd::create("farfork-patch", self.len as u64)?;
-        file.write_all_at(&records, 0)?;
+        file.write_all_at(&self.records()?, 0)?;
         Ok(file)
     }
+
+    fn records(&self) -> io::Result<Vec<u8>> {
+        let mut records = vec![0; self.len];
+        lz4_flex::block::decompress_into(&self.compressed, &mut records).map_err(io::Error::other)?;
+        Ok(records)
+    }
+}
+
+fn read_pages(region: &ImageRegion, first: u64, bytes: &mut [u8]) -> io::Result<()> {
+    if region.read_at(first * PAGE_SIZE, bytes) { Ok(()) } else { Err(io::Error::other("a page of the image cannot be read")) }
 }
 
 fn runs_within_extents(pages: &PageSet) -> impl Iterator<Item = Range<u64>> {
@@ -122,17 +181,30 @@ fn for_each_run(records: impl Read, mut write: impl FnMut(GuestAddress, &[u8]) -
     let mut buffer = [0; PAGE_LEN];
 
     while !records.fill_buf()?.is_empty() {
-        let mut header = [[0; 8]; 2];
-        records.read_exact(header.as_flattened_mut())?;
-        let [address, mask] = header.map(u64::from_le_bytes);
+        let (address, mask) = read_header(&mut records)?;
 
         for lines in bit_runs(mask) {
-            let bytes = &mut buffer[..lines.clone().count() * LINE_LEN];
+            let bytes = &mut buffer[bytes_of(&lines)];
             records.read_exact(bytes)?;
-            write(GuestAddress(address + lines.start * LINE_LEN as u64), bytes)?;
+            write(GuestAddress(address.0 + lines.start * LINE_LEN as u64), bytes)?;
         }
     }
     Ok(())
+}
+
+/// Reads the address of a record's page, and the bits of its lines.
+fn read_header(records: &mut impl Read) -> io::Result<(GuestAddress, u64)> {
+    let mut header = [[0; 8]; 2];
+    records.read_exact(header.as_flattened_mut())?;
+
+    let [address, mask] = header.map(u64::from_le_bytes);
+    Ok((GuestAddress(address), mask))
+}
+
+/// Returns the place of lines within their page.
+fn bytes_of(lines: &Range<u64>) -> Range<usize> {
+    let offset = |line: u64| usize::try_from(line).expect("within a page") * LINE_LEN;
+    offset(lines.start)..offset(lines.end)
 }
 
 #[cfg(test)]
@@ -141,13 +213,22 @@ mod tests {
 
     use super::*;
 
+    const START: u64 = 1 << 32;
+
+    fn zeros() -> [ImageRegion; 1] {
+        [ImageRegion::new(RegionKind::Ram(GuestAddress(START)), ExtentMap::from_data(64, &[], LayerIndex(0)), Vec::new())]
+    }
+
+    fn copy_into(memory: &mut [u8]) -> impl FnMut(ChangedPage<'_>) -> io::Result<()> {
+        |changed| {
+            memory[usize::try_from(changed.page).unwrap() * PAGE_LEN..][..PAGE_LEN].copy_from_slice(changed.bytes);
+            Ok(())
+        }
+    }
+
     #[test]
     fn patch_turns_the_image_into_the_written_memory() {
-        const START: u64 = 1 << 32;
-        let region =
-            ImageRegion::new(RegionKind::Ram(GuestAddress(START)), ExtentMap::from_data(64, &[], LayerIndex(0)), Vec::new());
         let mut dice = fastrand::Rng::with_seed(1);
-
         let mut written = vec![0; 200 * PAGE_LEN];
         written[3 * PAGE_LEN..4 * PAGE_LEN].fill(7);
         for _ in 0..300 {
@@ -157,12 +238,16 @@ mod tests {
         changes.written.insert(3..200);
 
         let file = memfd::create("pages", written.len() as u64).unwrap();
-        file.write_all_at(&written, 0).unwrap();
+        file.write_all_at(&written[3 * PAGE_LEN..], 0).unwrap();
 
-        let patch = Patch::between(&[region], &mut [changes], &[file]).unwrap();
+        let mut reported = vec![0; written.len()];
+        let patch = Patch::between(&zeros(), &[changes], &file, copy_into(&mut reported)).unwrap();
         let changed_pages = written.chunks(PAGE_LEN).filter(|page| page.iter().any(|byte| *byte != 0)).count();
         assert_eq!(patch.applied_bytes(), (changed_pages * PAGE_LEN) as u64);
         assert!(patch.len <= PAGE_LEN + 300 * LINE_LEN + 16 * changed_pages);
+
+        let mut checked = vec![0; written.len()];
+        patch.check(&zeros(), copy_into(&mut checked)).unwrap();
 
         let mut patched = vec![0; written.len()];
         let write = |address: GuestAddress, bytes: &[u8]| {
@@ -170,6 +255,36 @@ mod tests {
             Ok(())
         };
         for_each_run(patch.to_file().unwrap(), write).unwrap();
-        assert!(patched == written);
+        assert!(patched == written && reported == written && checked == written);
+    }
+
+    #[test]
+    fn invalid_patches_are_rejected() {
+        let of_pages = |addresses: &[u64]| {
+            let mut records = Vec::new();
+            for address in addresses {
+                append_record(&mut records, GuestAddress(*address), &[0; PAGE_LEN], &[1; PAGE_LEN]);
+            }
+            let compressed = lz4_flex::block::compress(&records).into();
+            Patch { compressed, len: records.len(), page_count: addresses.len() as u64 }
+        };
+        let valid = || of_pages(&[START, START + PAGE_SIZE]);
+        valid().check(&zeros(), |_| Ok(())).unwrap();
+
+        let cases = [
+            ("below RAM", of_pages(&[START - PAGE_SIZE])),
+            ("above RAM", of_pages(&[START + 64 * types::EXTENT_SIZE])),
+            ("unaligned", of_pages(&[START + 64])),
+            ("repeated", of_pages(&[START, START])),
+            ("descending", of_pages(&[START + PAGE_SIZE, START])),
+            ("more pages than stated", Patch { page_count: 1, ..valid() }),
+            ("fewer pages than stated", Patch { page_count: 3, ..valid() }),
+            ("too many pages", Patch { page_count: u64::MAX, ..valid() }),
+            ("too long", Patch { len: usize::MAX, ..valid() }),
+            ("cut off", Patch { len: 5000, ..valid() }),
+        ];
+        for (name, patch) in cases {
+            assert!(patch.check(&zeros(), |_| Ok(())).is_err(), "{name}");
+        }
     }
 }

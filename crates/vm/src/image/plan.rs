@@ -48,6 +48,11 @@ impl Policy {
     /// The policy for images that can be forked without userfaultfd.
     pub const PLAIN: Self =
         Self { slack_bytes: 16 << 20, early_bytes: None, allows_loose_pages: false, compares_faulted_pages: false };
+
+    /// Returns the number of extents that may be copied for this much written memory.
+    pub(super) fn budget_extents(self, written_bytes: u64) -> u64 {
+        (AMPLIFICATION_MAX * written_bytes + self.slack_bytes) / EXTENT_SIZE
+    }
 }
 
 impl Default for Policy {
@@ -60,7 +65,7 @@ impl Default for Policy {
 pub(super) fn plan(previous: &ImageRegion, changes: &Changes, policy: Policy) -> Overlay {
     let planner = Planner { previous, map: without_freed(&previous.map, &changes.freed), changes, policy };
     let written_bytes = changes.written.len() * PAGE_SIZE;
-    let budget_extents = (AMPLIFICATION_MAX * written_bytes + policy.slack_bytes) / EXTENT_SIZE;
+    let budget_extents = policy.budget_extents(written_bytes);
     let compaction_extents = written_bytes.max(policy.slack_bytes) / EXTENT_SIZE;
 
     if !policy.allows_loose_pages || previous.loose.extent_count() as u64 <= budget_extents {
@@ -80,11 +85,10 @@ pub(super) fn plan(previous: &ImageRegion, changes: &Changes, policy: Policy) ->
     planner.overlay(replaced.into_iter().chain(compacted))
 }
 
-/// Like [`plan`], for a small branch. Its children map none of the new layer, so that gets only what cannot be loose.
-pub(super) fn plan_loosely(previous: &ImageRegion, changes: &Changes, policy: Policy) -> Overlay {
+/// Like [`plan`], but the new layer takes just the written extents.
+pub(super) fn plan_written(previous: &ImageRegion, changes: &Changes, policy: Policy) -> Overlay {
     let planner = Planner { previous, map: previous.map.clone(), changes, policy };
-    let written = changes.written.extents().map(|(extent, _)| extent.0);
-    planner.overlay(written.filter(|extent| !planner.supports_loose_pages(*extent)))
+    planner.overlay(changes.written.extents().map(|(extent, _)| extent.0))
 }
 
 struct Planner<'a> {

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
-use types::{EXTENT_LEN, EXTENT_SIZE, ExtentIndex, ExtentMap, LayerIndex, RegionKind, Run, Source};
+use types::{EXTENT_LEN, EXTENT_SIZE, ExtentIndex, ExtentMap, GuestAddress, LayerIndex, RegionKind, Run, Source};
 
 use super::Layer;
 use super::loose::LoosePages;
@@ -198,6 +198,15 @@ impl ImageRegion {
     pub(crate) fn seal(&self) -> io::Result<()> {
         self.layers.last().map_or(Ok(()), |layer| memfd::seal(layer.memfd()))
     }
+}
+
+/// Returns the index of the region that contains a guest address, and the offset in it.
+pub(super) fn locate(regions: &[ImageRegion], address: GuestAddress) -> Option<(usize, u64)> {
+    regions.iter().enumerate().find_map(|(number, region)| {
+        let RegionKind::Ram(start) = region.kind else { return None };
+        let bytes = u64::from(region.map.extent_count()) * EXTENT_SIZE;
+        Some((number, address.0.checked_sub(start.0).filter(|offset| *offset < bytes)?))
+    })
 }
 
 /// Returns a copy of `map` in which `extents` are a zero run, or `None` if it would have too many runs.

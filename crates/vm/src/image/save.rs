@@ -3,11 +3,14 @@
 use std::sync::Arc;
 
 use store::{Hold, Place, StoredImage};
-use types::{EXTENT_LEN, EXTENT_SIZE};
+use types::EXTENT_SIZE;
 
-use super::Image;
 use super::manifest::Content;
 pub use super::manifest::SaveError;
+use super::{Image, parallel};
+
+/// Number of extents between two reports of the progress.
+const STEP_EXTENTS: usize = 512;
 
 /// Writes an image to the store of `hold`'s tenant. It is durable once it gets a name: see [`StoredImage::save_as`]. `progress`
 /// receives the bytes done and their total.
@@ -20,7 +23,7 @@ pub fn save(image: &Image, hold: Hold, mut progress: impl FnMut(u64, u64)) -> Re
         Place::Extent { region, extent } => Some((usize::from(region), extent, wanted.digest)),
         Place::Head | Place::HashPage { .. } => None,
     };
-    let missing: Vec<_> = stored.missing()?.into_iter().filter_map(locate).collect();
+    let mut missing: Vec<_> = stored.missing()?.into_iter().filter_map(locate).collect();
     // If the image descends from one that is still being pulled, fetch the inherited extents in batches.
     if let Some(ancestor) = image.host_image().and_then(|host_image| host_image.stored()) {
         // The overlays of volumes make a disk larger than its ancestor's.
@@ -34,13 +37,17 @@ pub fn save(image: &Image, hold: Hold, mut progress: impl FnMut(u64, u64)) -> Re
             fetched => fetched?,
         }
     }
-    let mut bytes = Box::new([0; EXTENT_LEN]);
-    for (done, (region, extent, digest)) in (1u64..).zip(&missing) {
-        if image.read_extent(*region, *extent, &mut bytes)? == Content::Absent {
-            return Err(SaveError::Unsettled);
-        }
-        stored.hold().put(*digest, &bytes[..])?;
-        progress(done * EXTENT_SIZE, missing.len() as u64 * EXTENT_SIZE);
+
+    let total_bytes = missing.len() as u64 * EXTENT_SIZE;
+    let mut done_bytes = 0;
+    for step in missing.chunks_mut(STEP_EXTENTS) {
+        parallel::try_for_each(step, |(region, extent, digest), bytes| match image.read_extent(*region, *extent, bytes)? {
+            Content::Absent => Err(SaveError::Unsettled),
+            Content::Zero | Content::Data => Ok(stored.hold().put(*digest, &bytes[..])?),
+        })?;
+
+        done_bytes += step.len() as u64 * EXTENT_SIZE;
+        progress(done_bytes, total_bytes);
     }
     Ok(stored)
 }

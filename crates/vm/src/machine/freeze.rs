@@ -25,11 +25,12 @@ use crate::host::Host;
 use crate::image::assembly::{Assembly, AssemblyError, Inputs};
 use crate::image::changes::Changes;
 use crate::image::copier_link::CopierLink;
+use crate::image::patch::PAGES_MAX;
 use crate::image::{Image, Policy};
 use crate::memfd;
 use crate::page_set::PageSet;
 use crate::state::{self, MachineState, StateError};
-use crate::sys::copier::{self, RegionCopy, Sockets, Turn};
+use crate::sys::copier::{self, CopyJob, RegionCopy, Sockets, Turn};
 use crate::sys::pagemap::scan_touched;
 use crate::sys::slot::{Content, Piece};
 
@@ -58,7 +59,7 @@ pub struct FreezeReport {
     pub instant: Duration,
     /// Time from when the guest resumed until its changes were completely copied; 0 if nobody waited for that.
     pub copy: Duration,
-    /// Pages that the machine had written since its last freeze or its fork; 0 for a first parent, where they are not counted.
+    /// Pages that the machine had written since its last rebase or its fork; 0 for a first parent, where they are not counted.
     pub dirty_pages: u64,
     /// Extents that were copied into the image's own layer; 0 for a first parent.
     pub copied_extents: u64,
@@ -266,6 +267,49 @@ impl Machine {
         #[cfg(feature = "testing")]
         self.write_full_copy();
         Ok(Captured { state, maps: Vec::new(), changes, disk_mark, report: pause.end() })
+    }
+
+    /// Captures a machine for a [patch](crate::image::patch). Its pages stay private, so later freezes find them again.
+    pub(crate) fn capture_small(&mut self, host: &Host, pages: BorrowedFd<'_>) -> Result<Captured, FreezeError> {
+        if let Some(ended) = self.ended() {
+            return Err(FreezeError::Ended(ended));
+        }
+
+        let mut pause = Pause::begin(self)?;
+        let (state, disk_mark) = pause.capture(self)?;
+        let changes = self.copy_if_few(host, pages)?;
+        pause.report.scan = pause.lap();
+
+        #[cfg(feature = "testing")]
+        if Changes::written_count(&changes) <= PAGES_MAX {
+            self.write_full_copy();
+        }
+        Ok(Captured { state, maps: Vec::new(), changes, disk_mark, report: pause.end() })
+    }
+
+    /// Returns the pages that may differ from the image. If they are few enough for a patch, it also writes them to `file`, one
+    /// after another. The machine must be paused.
+    pub(super) fn copy_if_few(&self, host: &Host, file: BorrowedFd<'_>) -> Result<Vec<Changes>, FreezeError> {
+        let mut changes = Vec::new();
+        for region in 0..self.memory.slots().len() {
+            let written =
+                self.written_pages(host, region, self.pages_of_region(region)).map_err(step("reading the pagemap"))?;
+            changes.push(Changes { written, freed: Vec::new() });
+        }
+        if Changes::written_count(&changes) > PAGES_MAX {
+            return Ok(changes);
+        }
+
+        let mut at = 0;
+        for (region, changes) in changes.iter().enumerate() {
+            for pages in changes.written.ranges() {
+                let (from, bytes) = self.host_range(region, &pages);
+                let job = CopyJob { from, len: usize::try_from(bytes).expect("64-bit host"), to: file, at };
+                copier::copy_in_place(&self.memory, &job).map_err(step("copying the written pages"))?;
+                at += bytes;
+            }
+        }
+        Ok(changes)
     }
 
     fn copy_during_pause(&self, regions: &[RegionCopy<'_>], socket: BorrowedFd<'_>) -> io::Result<()> {

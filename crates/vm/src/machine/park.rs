@@ -1,27 +1,24 @@
 //! The worker's side of [parking](crate::pool::Parked): handing a machine over to the node, and continuing it in another worker.
 
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::time::Instant;
 
-use types::PAGE_SIZE;
-
 use super::Machine;
-use super::freeze::{FreezeError, step};
+use super::freeze::FreezeError;
 use crate::device::virtio::net::flows::Flow;
 use crate::host::Host;
 use crate::image::changes::Changes;
 use crate::image::patch::PAGES_MAX;
 use crate::state::{self, MachineState};
-use crate::sys::copier::{self, CopyJob};
 
 impl Machine {
-    /// Pauses the machine, and writes the pages that differ from its image to a file for each region. Returns those pages and
+    /// Pauses the machine, and writes the pages that may differ from its image to a file. Returns those pages and
     /// its state. Returns `None` if it has written too much, or a device has been in use since `quiet_since`. The machine stays
     /// paused only after a success.
     pub(crate) fn park(
         &mut self,
         host: &Host,
-        files: &[OwnedFd],
+        file: BorrowedFd<'_>,
         quiet_since: Instant,
     ) -> Result<Option<(Vec<Changes>, MachineState)>, FreezeError> {
         if !self.is_running() || !self.bus().is_quiet(quiet_since) {
@@ -29,7 +26,7 @@ impl Machine {
         }
 
         self.pause()?;
-        let parked = self.capture_small(host, files, quiet_since);
+        let parked = self.capture_quiet(host, file, quiet_since);
         if !matches!(parked, Ok(Some(_))) {
             self.resume();
             self.serve_devices();
@@ -37,10 +34,10 @@ impl Machine {
         parked
     }
 
-    fn capture_small(
+    fn capture_quiet(
         &self,
         host: &Host,
-        files: &[OwnedFd],
+        file: BorrowedFd<'_>,
         quiet_since: Instant,
     ) -> Result<Option<(Vec<Changes>, MachineState)>, FreezeError> {
         // The guest may have sent something just before the pause.
@@ -48,23 +45,9 @@ impl Machine {
             return Ok(None);
         }
 
-        let mut changes = Vec::new();
-        for region in 0..self.memory.slots().len() {
-            let written =
-                self.written_pages(host, region, self.pages_of_region(region)).map_err(step("reading the pagemap"))?;
-            changes.push(Changes { written, freed: Vec::new() });
-        }
+        let changes = self.copy_if_few(host, file)?;
         if Changes::written_count(&changes) > PAGES_MAX {
             return Ok(None);
-        }
-
-        for (region, (changes, file)) in changes.iter().zip(files).enumerate() {
-            for pages in changes.written.ranges() {
-                let (from, bytes) = self.host_range(region, &pages);
-                let len = usize::try_from(bytes).expect("64-bit host");
-                let job = CopyJob { from, len, to: file.as_fd(), at: pages.start * PAGE_SIZE };
-                copier::copy_in_place(&self.memory, &job).map_err(step("copying the written pages"))?;
-            }
         }
 
         // This comes last, because the caller notes the time of the state's clocks.

@@ -1,4 +1,5 @@
-//! The node's side of a freeze. Branches, checkpoints, snapshots, pauses, moves and merges all take this path.
+//! The node's side of a freeze. Branches, checkpoints, snapshots, pauses, moves and merges all take this path, unless the machine
+//! has written so little that its image is a [patch](super::patch).
 //!
 //! ```text
 //! worker     pause ─▶ find changes ─▶ fork the copier ─▶ resume ·····················▶ pause, map the new layer, resume
@@ -26,7 +27,6 @@ use crate::disk::Disk;
 use crate::image::assembly::{Assembly, AssemblyError, Incomplete, Inputs};
 use crate::image::changes::Changes;
 use crate::image::copier_link::CopierLink;
-use crate::image::patch::{PAGES_MAX, Patch};
 use crate::image::unchanged::{Copying, drop_unchanged};
 use crate::image::{Image, ImageRegion, check_map};
 use crate::machine::{FreezeReport, Frozen};
@@ -46,14 +46,14 @@ const LARGE_REBASE_DELAY: Duration = Duration::from_secs(1);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A worker's report of a freeze, after validation.
-struct Checked {
-    state: MachineState,
+pub(super) struct Checked {
+    pub(super) state: MachineState,
     /// The extent maps of a first parent. They are not validated yet.
     maps: Vec<ExtentMap>,
-    changes_len: u64,
-    identity_page: Option<GuestAddress>,
-    disk: Option<Disk>,
-    report: FreezeReport,
+    pub(super) changes_len: u64,
+    pub(super) identity_page: Option<GuestAddress>,
+    pub(super) disk: Option<Disk>,
+    pub(super) report: FreezeReport,
 }
 
 /// The part of a freeze that nobody waits for.
@@ -62,8 +62,6 @@ struct Rest {
     /// The regions that the freeze builds on.
     previous: Vec<ImageRegion>,
     should_rebase: bool,
-    /// Whether the image is to be a patch if the machine has written little.
-    wants_patch: bool,
 }
 
 impl Jailed {
@@ -87,26 +85,31 @@ impl Jailed {
         self.freeze_as(restrictions, false)
     }
 
-    /// Like [`Self::freeze_with`], for a few children on this host. If the machine has written little, the image is a patch over
-    /// the one that it maps, which needs no copier and no rebase.
+    /// Like [`Self::freeze_with`], but if the machine has written little, the image is a patch over the one that it maps. That needs
+    /// no copier and no rebase, and the machine can still be parked.
     ///
     /// # Errors
     /// As [`Self::freeze`].
-    pub fn freeze_for_few(&self, restrictions: Vec<u8>) -> Result<Frozen, PoolError> {
-        self.freeze_as(restrictions, true)
+    pub fn freeze_or_patch(&self, restrictions: Vec<u8>) -> Result<Frozen, PoolError> {
+        // A machine is stopped for a pause or a move, which reads the whole image, and forks no child here.
+        let is_stopped = self.is_stopped.load(Ordering::Acquire);
+        self.freeze_as(restrictions, self.inner.policy.allows_loose_pages && !is_stopped)
     }
 
-    fn freeze_as(&self, restrictions: Vec<u8>, prefers_patch: bool) -> Result<Frozen, PoolError> {
+    fn freeze_as(&self, restrictions: Vec<u8>, allows_patch: bool) -> Result<Frozen, PoolError> {
         assert!(restrictions.len() <= RESTRICTIONS_SIZE_MAX);
         let cpu = self.inner.host.cpu_of(self.class());
         let cpu = cpu.map_err(|error| PoolError::Failed(Failure::of(&error, error.remedy())))?.of_images();
 
         let turn = self.last.take_turn();
-        let wants_patch = prefers_patch && self.inner.policy.allows_loose_pages && self.may_be_a_patch(&turn);
-        match self.image() {
-            None => self.freeze_first_parent(&turn, cpu, restrictions),
-            Some(base) => self.freeze_changes(turn, cpu, &base, restrictions, wants_patch),
+        let Some(base) = self.image() else { return self.freeze_first_parent(&turn, cpu, restrictions) };
+        if allows_patch
+            && self.may_be_a_patch(&turn)
+            && let Some(frozen) = self.freeze_as_patch(&turn, cpu.clone(), &base, &restrictions)?
+        {
+            return Ok(frozen);
         }
+        self.freeze_changes(turn, cpu, &base, restrictions)
     }
 
     fn freeze_first_parent(&self, turn: &Turn, cpu: ImageCpu, restrictions: Vec<u8>) -> Result<Frozen, PoolError> {
@@ -134,19 +137,12 @@ impl Jailed {
         Ok(Frozen { image, report })
     }
 
-    fn freeze_changes(
-        &self,
-        turn: Turn,
-        cpu: ImageCpu,
-        base: &Arc<Image>,
-        restrictions: Vec<u8>,
-        wants_patch: bool,
-    ) -> Result<Frozen, PoolError> {
+    fn freeze_changes(&self, turn: Turn, cpu: ImageCpu, base: &Arc<Image>, restrictions: Vec<u8>) -> Result<Frozen, PoolError> {
         base.wait_for_copy()?;
         let previous = turn.lock().regions.clone().unwrap_or_else(|| base.patch_base().regions().to_vec());
         let was_first_parent = matches!(*self.backing.lock(), Backing::Image { was_first_parent: true, .. });
         // A copier would inherit the machine's memory but not its userfaultfd, so it could put zeros into an arriving image.
-        let may_fork = !wants_patch && base.unsettled().is_none() && self.worker.may_have_processes();
+        let may_fork = base.unsettled().is_none() && self.worker.may_have_processes();
 
         let link = CopierLink::new(self.class().memory());
         let (copier, sockets) = link.map_err(|source| PoolError::Step { step: "creating a socket", source })?;
@@ -154,14 +150,12 @@ impl Jailed {
         turn.limit_memory(self.class().memory().bytes() + turn.limit_bytes)?;
         // A machine is stopped for a pause or a move, and then killed. Rebasing it would be wasted work.
         let should_rebase = !self.is_stopped.load(Ordering::Acquire);
-        let mut rest = Rest { copier: Arc::new(copier), previous, should_rebase, wants_patch };
+        let rest = Rest { copier: Arc::new(copier), previous, should_rebase };
 
-        let (checked, assembly, patch) = match self.begin_assembly(base, &rest, sockets, may_fork) {
+        let (checked, assembly) = match self.begin_assembly(base, &rest, sockets, may_fork) {
             Ok(begun) => begun,
             Err(error) => return Err(rest.abandon(turn, error)),
         };
-        // Without a rebase, the machine's next patch has the changes of this one too.
-        rest.should_rebase &= patch.is_none();
 
         let Checked { mut state, identity_page, disk, mut report, .. } = checked;
         state.restrictions = restrictions;
@@ -186,10 +180,7 @@ impl Jailed {
         };
         report.copy = began.elapsed();
 
-        let image = Arc::new(match patch {
-            Some(patch) => image_of(regions.clone()).with_patch(Arc::clone(base.patch_base()), patch),
-            None => image_of(regions.clone()),
-        });
+        let image = Arc::new(image_of(regions.clone()));
         turn.continue_in_background(|turn| rest.conclude(turn, Some(regions)));
         Ok(Frozen { image, report })
     }
@@ -201,7 +192,7 @@ impl Jailed {
         rest: &Rest,
         sockets: [OwnedFd; 2],
         may_fork: bool,
-    ) -> Result<(Checked, Arc<Assembly>, Option<Patch>), PoolError> {
+    ) -> Result<(Checked, Arc<Assembly>), PoolError> {
         let no_memfd = |source| PoolError::Step { step: "memfd_create", source };
         let layers = memfd::new_layers(self.class()).map_err(no_memfd)?;
         let changes_file = memfd::create("farfork-changes", Changes::encoded_size_max(self.class())).map_err(no_memfd)?;
@@ -224,11 +215,6 @@ impl Jailed {
         self.drop_unchanged_pages(&mut changes, rest, &layers);
         checked.report.dirty_pages = Changes::written_count(&changes);
 
-        // The worker has copied the pages before its response.
-        let is_small = rest.wants_patch && checked.report.dirty_pages <= PAGES_MAX;
-        let patch = is_small.then(|| Patch::between(&rest.previous, &mut changes, &layers)).transpose();
-        let patch = patch.map_err(|source| PoolError::Step { step: "comparing memory with the image", source })?;
-
         let inputs = Inputs {
             previous: &rest.previous,
             changes,
@@ -237,8 +223,7 @@ impl Jailed {
             arriving: base.unsettled().map(|host_image| (Arc::clone(host_image), self.inner.settings.page_timeout)),
             policy: self.inner.policy,
         };
-        let assembly = if is_small { Assembly::of_loose_pages(inputs) } else { Assembly::new(inputs) };
-        Ok((checked, Arc::new(assembly), patch))
+        Ok((checked, Arc::new(Assembly::new(inputs))))
     }
 
     /// Removes the pages from `changes` that only look written, because the node has served their faults.
@@ -263,7 +248,7 @@ impl Jailed {
         }
     }
 
-    fn read_changes(&self, file: &File, len: u64) -> Result<Vec<Changes>, PoolError> {
+    pub(super) fn read_changes(&self, file: &File, len: u64) -> Result<Vec<Changes>, PoolError> {
         if len > Changes::encoded_size_max(self.class()) {
             return Err(PoolError::Lie { what: format!("{len} bytes of changes") });
         }
@@ -274,7 +259,7 @@ impl Jailed {
         Changes::decode(&bytes, self.class()).map_err(|error| PoolError::Lie { what: error.to_string() })
     }
 
-    fn request_freeze(&self, request: &ToWorker, descriptors: &[BorrowedFd<'_>]) -> Result<Checked, PoolError> {
+    pub(super) fn request_freeze(&self, request: &ToWorker, descriptors: &[BorrowedFd<'_>]) -> Result<Checked, PoolError> {
         self.worker.mail().await_frozen();
         self.worker.send(request, descriptors)?;
         let frozen = self.worker.wait(|mail| mail.frozen.take())?.map_err(PoolError::Failed)?;

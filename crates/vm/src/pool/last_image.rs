@@ -9,7 +9,7 @@ use types::{EXTENT_SIZE, PAGE_SIZE};
 
 use super::PoolError;
 use super::worker::Worker;
-use crate::image::{ImageRegion, Layer};
+use crate::image::{Image, ImageRegion, Layer};
 use crate::memfd;
 
 /// The memory beneath a machine's private pages. Threads that work on it in the background share this with the machine's handle.
@@ -29,6 +29,8 @@ pub(super) struct LastImage {
 pub(super) struct State {
     /// The regions of the last image that the machine was rebased onto. `None` if it only has the image of its fork.
     pub(super) regions: Option<Vec<ImageRegion>>,
+    /// The last patch that was made of the machine, with which the next one shares its equal pages.
+    pub(super) last_patch: Weak<Image>,
     /// Older layers that the worker may still map, because a rebase has failed.
     pub(super) stranded: Vec<Arc<Layer>>,
     /// The layers that the worker has written. The kernel charges them to it for as long as they live.

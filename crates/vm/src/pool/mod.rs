@@ -21,6 +21,7 @@ mod last_image;
 mod machine;
 mod mail;
 mod park;
+mod patch;
 mod placer;
 mod rebase;
 mod resources;
@@ -51,7 +52,7 @@ use crate::class::Class;
 use crate::disk::{self, Disk};
 use crate::host::Host;
 use crate::host_image::AwaitError;
-use crate::image::{Image, Policy};
+use crate::image::{Image, Policy, SentPatch, SentPatchError};
 use crate::jail::cgroup::{Groups, WorkerGroup};
 use crate::jail::{Jail, Mechanism, SEE_DOCTOR};
 use crate::machine::Ended;
@@ -243,6 +244,7 @@ pub(crate) struct Inner {
     crowded: Condvar,
     next_worker: AtomicU64,
     events: std::os::fd::OwnedFd,
+    disk_space: Arc<disk::Space>,
     /// The server of all disks, started with the first shell that has a disk.
     disks: Mutex<Option<Arc<disk::server::Server>>>,
     code: code::Caches,
@@ -320,6 +322,7 @@ impl Pool {
         let inner = Arc::new(Inner {
             number,
             host,
+            disk_space: disk::Space::new(settings.disks.clone()),
             settings,
             policy,
             groups,
@@ -382,7 +385,18 @@ impl Pool {
         ids: &[MachineId],
         options: ForkOptions<'_>,
     ) -> Vec<Result<(Jailed, ForkTimes), PoolError>> {
-        fork::fork_all(&self.inner, image, ids, options)
+        fork::fork_all(&self.inner, image.for_children(ids.len()), ids, options)
+    }
+
+    /// Makes the image of a patch from another node. `base` must be the image that it builds on.
+    ///
+    /// # Errors
+    /// If the patch is invalid, the base is not fully in memory, or the host is out of memory or disk space.
+    pub fn open_patch(&self, patch: SentPatch, base: &Arc<Image>) -> Result<Arc<Image>, SentPatchError> {
+        if base.is_patch() || !seats::can_be_prepared(base) {
+            return Err(SentPatchError::BaseIsNotPlain);
+        }
+        patch.open(&self.inner.host, base, &self.inner.disk_space).map(Arc::new)
     }
 
     /// Whether children share decoded and translated code.
@@ -394,13 +408,13 @@ impl Pool {
     /// Shares the code that children of `image` have run so far with later children, which otherwise happens in the background.
     /// Returns whether they have reached much new code since the last time. A failure is only logged.
     pub fn share_code(&self, image: &Arc<Image>) -> bool {
-        code::update(&self.inner, image)
+        code::update(&self.inner, image.mapped_by_children())
     }
 
     /// Keeps the translated code of `image` in a file from now on. If the image has no code yet, it gets that of the file. Only
     /// this program may be able to write to the file's directory. A failure is only logged.
     pub fn keep_code(&self, image: &Arc<Image>, path: PathBuf) {
-        code::keep_in_file(&self.inner, image, path);
+        code::keep_in_file(&self.inner, image.folded().unwrap_or(image), path);
     }
 
     /// Boots a first parent (a machine that is not forked) that runs the probe guest.

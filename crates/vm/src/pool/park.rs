@@ -15,10 +15,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use types::{MachineId, PAGE_SIZE};
+use types::MachineId;
 
-use super::last_image::Turn;
 use super::machine::Jailed;
+use super::patch::PageFile;
 use super::seats::{self, Prepared};
 use super::{Inner, Pool, PoolError, RateLimits, code, keeper};
 use crate::device::virtio::net::flows::Flow;
@@ -26,13 +26,9 @@ use crate::disk::Drives;
 use crate::image::Image;
 use crate::image::changes::Changes;
 use crate::image::patch::{PAGES_MAX, Patch};
-use crate::memfd;
 use crate::state::MachineState;
 use crate::worker::monotonic_ns;
 use crate::worker::protocol::{Continuation, ToWorker, WireParked};
-
-/// Memory of a worker beside its guest's pages, above which it is not worth asking whether its machine is small.
-const WORKER_BYTES_MAX: u64 = 4 << 20;
 
 /// A machine without a process. Dropping it ends the machine.
 #[derive(Debug)]
@@ -91,17 +87,6 @@ impl Jailed {
         self.last.try_turn().is_some_and(|turn| self.may_be_a_patch(&turn))
     }
 
-    /// Whether the machine differs only by private pages from an image that workers can be prepared for, and may have few of them.
-    pub(super) fn may_be_a_patch(&self, turn: &Turn) -> bool {
-        let state = turn.lock();
-        let has_only_private_pages = state.regions.is_none() && state.page_file.is_none();
-        drop(state);
-
-        has_only_private_pages
-            && self.image().is_some_and(|image| seats::can_be_prepared(image.patch_base()))
-            && self.private_bytes().is_ok_and(|bytes| bytes + self.mapped_bytes() <= PAGES_MAX * PAGE_SIZE + WORKER_BYTES_MAX)
-    }
-
     /// Turns the machine into a patch, and kills its worker. Returns `None`, and lets it run on, if it has written too much, is
     /// paused, has a tap or an open stream, has just used its disk, or has exchanged a frame since `quiet_since`. Make no other request meanwhile.
     ///
@@ -112,17 +97,16 @@ impl Jailed {
         let has_used_disk = self.worker.disk.get().is_some_and(|disk| disk.has_been_busy());
         let Some(turn) = self.last.try_turn().filter(|_| !has_used_disk) else { return Ok(None) };
         let Some(image) = self.image().filter(|_| self.may_be_a_patch(&turn)) else { return Ok(None) };
-        let pages = memfd::new_layers(self.class()).map_err(|source| PoolError::Step { step: "memfd_create", source })?;
-        let descriptors: Vec<BorrowedFd<'_>> = pages.iter().map(AsFd::as_fd).collect();
+        let pages = PageFile::create(&turn)?;
 
         // The clock is read first, so that the result is too early rather than too late.
         let now_ns = monotonic_ns();
         let quiet_since_ns = now_ns.saturating_sub(u64::try_from(quiet_since.elapsed().as_nanos()).unwrap_or(u64::MAX));
         self.worker.mail().await_parked();
-        self.worker.send(&ToWorker::Park { quiet_since_ns }, &descriptors)?;
+        self.worker.send(&ToWorker::Park { quiet_since_ns }, &[pages.file.as_fd()])?;
         let Some(wire) = self.worker.wait(|mail| mail.parked.take())?.map_err(PoolError::Failed)? else { return Ok(None) };
 
-        let parked = self.take_over(image, *wire, &pages);
+        let parked = self.take_over(image, *wire, &pages.file);
         match &parked {
             Ok(Some(_)) => self.kill(),
             Ok(None) | Err(_) => self.request_done(&ToWorker::Resume, &[])?,
@@ -131,17 +115,16 @@ impl Jailed {
     }
 
     /// Takes a paused machine from its worker. The worker is not trusted, but most of its report only goes to the next one.
-    fn take_over(&self, image: Arc<Image>, wire: WireParked, pages: &[File]) -> Result<Option<Parked>, PoolError> {
+    fn take_over(&self, image: Arc<Image>, wire: WireParked, pages: &File) -> Result<Option<Parked>, PoolError> {
         let WireParked { changes, state, continuation } = wire;
         let is_plugged = continuation.is_plugged;
-        let mut changes =
-            Changes::decode(&changes, self.class()).map_err(|error| PoolError::Lie { what: error.to_string() })?;
+        let changes = Changes::decode(&changes, self.class()).map_err(|error| PoolError::Lie { what: error.to_string() })?;
         MachineState::decode(&state).map_err(|error| PoolError::Lie { what: error.to_string() })?;
         if Changes::written_count(&changes) > PAGES_MAX {
             return Err(PoolError::Lie { what: "too many pages for a patch".to_owned() });
         }
 
-        let patch = Patch::between(image.patch_base().regions(), &mut changes, pages);
+        let patch = Patch::between(image.patch_base().regions(), &changes, pages, |_| Ok(()));
         let patch = patch.map_err(|source| PoolError::Step { step: "comparing memory with the image", source })?;
 
         let link = self.worker.mail().link.take().filter(|_| is_plugged);

@@ -8,7 +8,6 @@ use super::worker::{Worker, cgroup_error};
 use super::{Inner, PoolError, State, Zygote};
 use crate::class::{Class, CpuModel};
 use crate::cpu::GuestCpu;
-use crate::disk::Space;
 use crate::disk::server::Server;
 use crate::host_image::Keeper;
 use crate::jail::apply::THREADS_MAX;
@@ -100,7 +99,7 @@ fn attach_disk(inner: &Inner, worker: &Arc<Worker>) -> std::io::Result<OwnedFd> 
     let mut server = inner.disks.lock();
     let server = match &mut *server {
         Some(server) => server,
-        none => none.insert(Server::start(Space::new(inner.settings.disks.clone()), inner.settings.page_timeout)?),
+        none => none.insert(Server::start(Arc::clone(&inner.disk_space), inner.settings.page_timeout)?),
     };
     let weak = Arc::downgrade(worker);
     let (attachment, socket) = server.attach(Box::new(move |ended| weak.end(ended)))?;

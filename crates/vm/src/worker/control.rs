@@ -270,9 +270,11 @@ impl Control {
         match message {
             ToWorker::Freeze { may_fork, is_tracked, arriving } => {
                 let frozen = self.freeze(descriptors, may_fork, is_tracked, &arriving);
-                let is_frozen = frozen.is_ok();
-                self.send(&frozen.map_or_else(FromWorker::NotFrozen, |frozen| FromWorker::Frozen(Box::new(frozen))));
-                return is_frozen;
+                return self.report_freeze(frozen);
+            }
+            ToWorker::FreezeSmall => {
+                let frozen = self.freeze_small(descriptors);
+                return self.report_freeze(frozen);
             }
             ToWorker::Confirm => self.machine.confirm_freeze(),
             ToWorker::Rebase { region, extents, onto } => {
@@ -393,13 +395,11 @@ impl Control {
     }
 
     fn park(&mut self, files: &[OwnedFd], quiet_since_ns: u64) -> Result<Option<Box<WireParked>>, Failure> {
-        if files.len() != self.machine.class().regions().len() {
-            return Err(super::failure("receiving the files for the written pages", &rustix::io::Errno::MFILE.into()));
-        }
+        let [pages] = files else { return Err(missing_files("receiving the file for the written pages")) };
         let now = Instant::now();
         let quiet_since = now - Duration::from_nanos(super::monotonic_ns().saturating_sub(quiet_since_ns));
 
-        let parked = self.machine.park(&self.host, files, quiet_since).map_err(|error| freeze_failure(&error))?;
+        let parked = self.machine.park(&self.host, pages.as_fd(), quiet_since).map_err(|error| freeze_failure(&error))?;
         let Some((changes, state)) = parked else { return Ok(None) };
         let captured_ns = super::monotonic_ns();
 
@@ -475,15 +475,34 @@ impl Control {
 
         let files: Vec<File> = descriptors.into_iter().map(File::from).collect();
         let expected = files.split_first_chunk().filter(|(_, layers)| layers.len() == self.machine.class().regions().len());
-        let ([messages, lifeline, changes_file], layers) =
-            expected.ok_or_else(|| super::failure("receiving the new layers", &rustix::io::Errno::MFILE.into()))?;
+        let ([messages, lifeline, changes_file], layers) = expected.ok_or_else(|| missing_files("receiving the new layers"))?;
 
         let sockets = Sockets { messages: messages.as_fd(), lifeline: lifeline.as_fd() };
         let order = CopyOrder { layers, sockets, may_fork, is_tracked, arriving };
         let captured = self.machine.capture_changes(&self.host, order).map_err(|error| freeze_failure(&error))?;
+        self.report_changes(captured, changes_file)
+    }
+
+    fn freeze_small(&mut self, descriptors: Vec<OwnedFd>) -> Result<WireFrozen, Failure> {
+        let Ok([changes_file, pages]) = <[OwnedFd; 2]>::try_from(descriptors) else {
+            return Err(missing_files("receiving the file for the written pages"));
+        };
+
+        let captured = self.machine.capture_small(&self.host, pages.as_fd()).map_err(|error| freeze_failure(&error))?;
+        self.report_changes(captured, &File::from(changes_file))
+    }
+
+    fn report_changes(&self, captured: Captured, changes_file: &File) -> Result<WireFrozen, Failure> {
         let changes = Changes::encode(&captured.changes);
         changes_file.write_all_at(&changes, 0).map_err(|error| super::failure("writing the list of changes", &error))?;
         Ok(self.report_of(captured, changes.len() as u64))
+    }
+
+    /// Sends the result of a freeze, and returns whether it has succeeded.
+    fn report_freeze(&self, frozen: Result<WireFrozen, Failure>) -> bool {
+        let is_frozen = frozen.is_ok();
+        self.send(&frozen.map_or_else(FromWorker::NotFrozen, |frozen| FromWorker::Frozen(Box::new(frozen))));
+        is_frozen
     }
 
     fn report_of(&self, captured: Captured, changes_len: u64) -> WireFrozen {
@@ -508,6 +527,11 @@ impl Control {
             Err(error) => super::fail_and_exit(&self.shared, &super::failure("responding to the node", &error)),
         }
     }
+}
+
+/// The kernel drops the descriptors of a message if the worker has too many open files.
+fn missing_files(step: &'static str) -> Failure {
+    super::failure(step, &rustix::io::Errno::MFILE.into())
 }
 
 fn freeze_failure(error: &FreezeError) -> Failure {

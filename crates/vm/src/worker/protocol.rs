@@ -292,8 +292,8 @@ pub enum ToWorker {
     Lazy(Vec<LazyRange>),
     /// Pause the guest, which is about to be killed. There is no response.
     Halt,
-    /// Pause the guest and hand it over, unless a device has been in use lately. Carries a memfd for the written pages of each
-    /// region. The response is [`FromWorker::Parked`].
+    /// Pause the guest and hand it over, unless a device has been in use lately. Carries a memfd for the written pages.
+    /// The response is [`FromWorker::Parked`].
     Park {
         /// The time from which no device may have been in use, on the monotonic clock.
         quiet_since_ns: u64,
@@ -307,6 +307,9 @@ pub enum ToWorker {
         /// Set if a parked machine continues. Otherwise the machine is a new child.
         continuation: Option<Box<Continuation>>,
     },
+    /// Like [`ToWorker::Freeze`], for a patch. Carries a memfd for the list of changes, and one for the written pages. These are
+    /// copied only if they are few enough.
+    FreezeSmall,
     /// A test-only request.
     #[cfg(feature = "testing")]
     Test(super::testing::TestCommand),

@@ -119,5 +119,6 @@ pub(crate) fn all(state: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
         ("park", encode(&ToWorker::Park { quiet_since_ns: 1 })),
         ("patch", encode(&ToWorker::Patch { state: state.to_vec(), continuation: Some(Box::new(continuation())) })),
         ("parked", encode(&FromWorker::Parked(Ok(Some(Box::new(parked(state))))))),
+        ("freeze-small", encode(&ToWorker::FreezeSmall)),
     ]
 }

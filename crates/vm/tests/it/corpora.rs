@@ -20,7 +20,8 @@ fn corpus_seeds_can_be_regenerated() {
     let head = manifest.head();
     let hash_page = [&64u16.to_le_bytes()[..], &manifest.pages(0)[0].encode()].concat();
     let seeds = [("head", head.encode().unwrap()), ("hash_page", hash_page), ("machine_state", head.state.clone())];
-    let seeds = seeds.into_iter().chain([("changes", vm::fuzzing::changes_seed())]).map(|(name, seed)| (name, "seed", seed));
+    let of_changes = [("changes", vm::fuzzing::changes_seed()), ("sent_patch", vm::fuzzing::sent_patch_seed(&head.state))];
+    let seeds = seeds.into_iter().chain(of_changes).map(|(name, seed)| (name, "seed", seed));
     for (name, file, seed) in vm::fuzzing::guest_seeds() {
         corpus::seed(&TARGETS, name, file, &seed);
     }

@@ -10,7 +10,7 @@ use fastrand::Rng;
 use types::{EXTENT_LEN, ExtentIndex, PageIndex};
 use vm::Pool;
 use vm::harness::{class, count, held, host, seed};
-use vm::image::{Image, Policy};
+use vm::image::{Image, Policy, SentPatch};
 use vm::jail::{Jail, Mechanism};
 use vm::machine::Frozen;
 use vm::planted::Bug;
@@ -54,6 +54,8 @@ struct Tally {
     early_forks: u64,
     failed_freezes: u64,
     patches: u64,
+    folds: u64,
+    sent: u64,
     parks: u64,
 }
 
@@ -113,9 +115,42 @@ impl Run {
             35..36 => self.page_out(at),
             36..60 => self.park_and_wake(at),
             60..68 => return self.freeze(at, Jailed::freeze),
-            _ => return self.freeze(at, |jailed| jailed.freeze_for_few(Vec::new())),
+            68..74 => return self.fold(at),
+            74..80 => return self.send(at),
+            _ => return self.freeze(at, |jailed| jailed.freeze_or_patch(Vec::new())),
         }
         Ok(())
+    }
+
+    /// Forks so many children of a patch at once that it is folded, and continues with one of them.
+    fn fold(&mut self, at: usize) -> Checked {
+        let image = self.machines[at].jailed.freeze_or_patch(Vec::new()).unwrap().image;
+        let jailed = fork(&self.pool, &image, 9).remove(0);
+
+        self.tally.folds += u64::from(image.is_patch() && !jailed.image().unwrap().is_patch());
+        self.replace(at, jailed)
+    }
+
+    /// Replaces a machine by a child of its patch, as another node would open that.
+    fn send(&mut self, at: usize) -> Checked {
+        let base = self.machines[at].jailed.image().unwrap();
+        if base.is_patch() {
+            return Ok(());
+        }
+        base.manifest().unwrap();
+
+        let image = self.machines[at].jailed.freeze_or_patch(Vec::new()).unwrap().image;
+        let Some(bytes) = SentPatch::encode(&image).unwrap() else { return Ok(()) };
+        let opened = self.pool.open_patch(SentPatch::decode(&bytes).unwrap(), &base).unwrap();
+        assert!(memory_of(&opened)? == memory_of(&image)?);
+
+        self.tally.sent += 1;
+        self.replace(at, fork(&self.pool, &opened, 1).remove(0))
+    }
+
+    fn replace(&mut self, at: usize, jailed: Jailed) -> Checked {
+        self.machines[at].jailed = jailed;
+        self.freeze(at, |jailed| jailed.freeze_or_patch(Vec::new()))
     }
 
     fn park_and_wake(&mut self, at: usize) {
@@ -357,11 +392,34 @@ fn patches_and_parked_machines_equal_full_copies() {
     let has_patches = run.pool.policy().allows_loose_pages;
 
     let wanted = count(20, 2000);
-    while run.tally.parks < wanted || has_patches && run.tally.patches < wanted {
+    let has_all_patches = |tally: &Tally| tally.patches >= wanted && tally.folds > 0 && tally.sent > 0;
+    while run.tally.parks < wanted || has_patches && !has_all_patches(&run.tally) {
         run.small_step().unwrap();
         assert!(run.tally.images < 100 * wanted, "some paths were never taken: {:?}", run.tally);
     }
     held("patches and parked machines", run.tally.patches + run.tally.parks);
+}
+
+#[test]
+fn patch_is_folded_only_if_that_copies_little() {
+    let pool = Pool::open(host(), settings()).unwrap();
+    if !pool.policy().allows_loose_pages {
+        return println!("SKIPPED: patches need userfaultfd");
+    }
+    let template = image(&pool, class(64, 1), 12_000);
+
+    // With one page in each of 700 extents, the layer would take 44 MiB.
+    for (page_count, is_folded) in [(100, true), (700, false)] {
+        let parent = fork(&pool, &template, 1).remove(0);
+        for page in (first_page()..).step_by(16).take(page_count) {
+            parent.call(0, Command::Fill { first: PageIndex(page), count: 1, epoch: 9 }).unwrap();
+        }
+
+        let patch = parent.freeze_or_patch(Vec::new()).unwrap().image;
+        let is_patched = |child: &Jailed| child.image().unwrap().is_patch();
+        assert!(fork(&pool, &patch, 8).iter().all(is_patched));
+        assert_eq!(is_patched(&fork(&pool, &patch, 1)[0]), !is_folded);
+    }
 }
 
 #[test]
