@@ -72,6 +72,7 @@ pub mod fuzzing;
 pub mod harness;
 pub mod host;
 pub mod host_image;
+mod huge_pages;
 pub mod image;
 pub mod jail;
 pub mod linux;

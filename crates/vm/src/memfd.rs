@@ -130,7 +130,7 @@ fn holes(memfd: &File, bytes: Range<u64>) -> io::Result<Vec<Range<u64>>> {
 }
 
 /// Returns the first data range at or after `from`.
-fn next_data(memfd: &File, from: u64) -> io::Result<Option<Range<u64>>> {
+pub(crate) fn next_data(memfd: &File, from: u64) -> io::Result<Option<Range<u64>>> {
     match rustix::fs::seek(memfd, SeekFrom::Data(from)) {
         Ok(start) => Ok(Some(start..rustix::fs::seek(memfd, SeekFrom::Hole(start))?)),
         Err(Errno::NXIO) => Ok(None),

@@ -13,6 +13,7 @@ use types::{Digest, EXTENT_LEN, EXTENT_SIZE, ExtentIndex, HashPage};
 
 use super::hashing::hash_extents;
 use crate::host_image::{Pages, Presence};
+use crate::huge_pages::HugePages;
 use crate::memfd;
 
 /// A memfd as large as its region. The region's extent map says which extents are read from this layer.
@@ -28,6 +29,7 @@ pub struct Layer {
     /// The memory of the layer, once it is whole.
     size_bytes: OnceLock<u64>,
     digests: Digests,
+    huge_pages: HugePages,
 }
 
 /// The known digests of a layer's extents.
@@ -48,6 +50,7 @@ impl Layer {
             is_pending: AtomicBool::new(false),
             size_bytes: OnceLock::new(),
             digests: Digests::Hashed(Mutex::default()),
+            huge_pages: HugePages::default(),
         }
     }
 
@@ -90,6 +93,13 @@ impl Layer {
         // `fstat` does not fail on an open memfd.
         let measure = || memfd::stored_bytes(&self.memfd).unwrap_or(0);
         if self.is_whole() { *self.size_bytes.get_or_init(measure) } else { measure() }
+    }
+
+    /// Counts a child that maps the layer, so that a much used one gets [huge pages](crate::huge_pages).
+    pub(crate) fn note_child(&self) {
+        if self.is_whole() {
+            self.huge_pages.note_child(&self.memfd, self.size_bytes());
+        }
     }
 
     /// Reads bytes that lie within one extent, without allocating pages in the memfd. Returns `false` unless the extent was fully

@@ -25,6 +25,7 @@ use super::worker::Worker;
 use super::{Inner, PoolError, Settings, code_file, spawn};
 use crate::class::Devices;
 use crate::cpu::Backend;
+use crate::huge_pages::HugePages;
 use crate::image::Image;
 use crate::memfd;
 use crate::worker::protocol::ToWorker;
@@ -84,6 +85,7 @@ struct Code {
     blocks: Blocks,
     /// When it was read from a [file](code_file), if it was. It then has no decoded blocks.
     restored: Option<Instant>,
+    huge_pages: HugePages,
 }
 
 impl Entry {
@@ -257,6 +259,7 @@ fn has_shared_code(inner: &Inner, image: &Image) -> bool {
 /// Sends the shared code of `image` to a shell that is about to map the image.
 pub(super) fn send_code(inner: &Inner, worker: &Worker, image: &Image) -> Result<(), PoolError> {
     let Some(code) = inner.code.state.lock().use_code(image) else { return Ok(()) };
+    code.huge_pages.note_child(&code.file, code.bytes);
     *worker.code_users.lock() = Some(Arc::clone(&code.blocks.users));
     worker.send(&ToWorker::SharedCode, &[code.file.as_fd()])
 }
@@ -409,7 +412,13 @@ fn restore(inner: &Inner, image: &Arc<Image>) {
     let restored = code_file::read(&inner.settings, path).and_then(|found| {
         let Some((file, blocks)) = found else { return Ok(None) };
         let bytes = memfd::stored_bytes(&file)?;
-        Ok(Some(Code { file, bytes, blocks: Blocks::new(blocks), restored: Some(Instant::now()) }))
+        Ok(Some(Code {
+            file,
+            bytes,
+            blocks: Blocks::new(blocks),
+            restored: Some(Instant::now()),
+            huge_pages: HugePages::default(),
+        }))
     });
     match restored {
         Ok(Some(code)) => inner.code.state.lock().set_code(inner, image, Arc::new(code)),
@@ -451,7 +460,7 @@ fn decode(inner: &Inner, image: &Image, blocks: Blocks) -> Result<Code, PoolErro
     done?;
     memfd::seal_for_mapping(&file).map_err(step("sealing decoded code"))?;
     let bytes = memfd::stored_bytes(&file).map_err(step("measuring decoded code"))?;
-    Ok(Code { file, bytes, blocks, restored: None })
+    Ok(Code { file, bytes, blocks, restored: None, huge_pages: HugePages::default() })
 }
 
 /// Kills the workers that were prepared with an image's old code. The pool prepares new ones.

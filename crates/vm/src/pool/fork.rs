@@ -172,6 +172,11 @@ fn send_fork(
         options.limit_bytes.map_or(Ok(()), |_| jailed.last.limit_memory(0)).map(|()| jailed)
     };
 
+    // Only the bottom layers, which are usually a template's. Moving another would no longer charge it to its machine.
+    for layer in base.regions().iter().filter_map(|region| region.layers().first()) {
+        layer.note_child();
+    }
+
     let mut prepared = demand.take_prepared();
     let mut had_shell = true;
     if prepared.is_none() && image.is_patch() {

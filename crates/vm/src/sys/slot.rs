@@ -134,6 +134,30 @@ impl Slot {
         Ok(())
     }
 
+    /// Moves ranges within the first `len` bytes of a memfd into huge pages, for all processes that map it. Each range is one
+    /// huge page, so that the kernel locks this process's mappings only briefly.
+    pub(crate) fn collapse_file(file: BorrowedFd<'_>, len: u64, ranges: &[Range<u64>]) -> io::Result<()> {
+        // The kernel needs a mapping that is aligned as the file is, which a slot is.
+        let mut slot = Self::reserve(len)?;
+        slot.place([Piece { bytes: 0..len, content: Content::Private(file) }])?;
+
+        for bytes in ranges {
+            let at = slot.range.start + usize_of(bytes.start);
+            let len = usize_of(bytes.end - bytes.start);
+            assert!(slot.contains(HostAddress(at), len));
+
+            // SAFETY: the slot owns this address range, and the advice changes no content.
+            if unsafe { libc::madvise(at as *mut _, len, libc::MADV_COLLAPSE) } != 0 {
+                let error = io::Error::last_os_error();
+                // A page that is in use at the moment only keeps its own range from being moved.
+                if error.kind() != io::ErrorKind::WouldBlock {
+                    return Err(error);
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Replaces part of the slot with a copy-on-write mapping of `file` from `offset` on.
     pub(crate) fn map_file_over(&mut self, bytes: Range<u64>, file: BorrowedFd<'_>, offset: u64) -> io::Result<()> {
         let (at, len) = (self.range.start + usize_of(bytes.start), usize_of(bytes.end - bytes.start));
