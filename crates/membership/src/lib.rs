@@ -456,50 +456,38 @@ impl Membership {
         addresses.collect()
     }
 
-    /// Announces an image to the cluster, and points a template name at it. Can be retried safely with the same idempotency key
-    /// `once`.
+    /// Announces an image to the cluster, and points a template name at it. For the image of a `checkpoint`, a single entry does
+    /// both and records the checkpoint. Can be retried safely with the same idempotency key `once`.
     ///
     /// # Errors
-    /// Fails if either command is refused, or is not known to be committed in time.
-    pub async fn publish(&self, name: &FullName, digest: Digest, facts: ImageFacts, once: Uuid) -> Result<(), ClusterError> {
-        let FullName { tenant, name } = name;
+    /// Fails if a command is refused, or is not known to be committed in time.
+    pub async fn publish(
+        &self,
+        name: &FullName,
+        digest: Digest,
+        facts: ImageFacts,
+        checkpoint: Option<NewCheckpoint>,
+        once: Uuid,
+    ) -> Result<(), ClusterError> {
+        let FullName { tenant, name } = name.clone();
+        let key = ImageKey { tenant: tenant.clone(), digest };
         // Use this node's current incarnation even if it is not registered with the cluster yet. Registering the incarnation
         // will discard whatever earlier incarnations have reported.
         let incarnation = self.capacity.incarnation();
-        self.claim(ImageKey { tenant: tenant.clone(), digest }, facts, incarnation).await?;
-        self.propose(Some(once), Command::PutTemplate { tenant: tenant.clone(), name: name.clone(), digest }).await?;
-        Ok(())
-    }
 
-    /// Like [`Self::publish`], for the image of a checkpoint, which the same entry records. A refusal is cached under `once`.
-    ///
-    /// # Errors
-    /// Fails if the command is refused, or is not known to be committed in time.
-    pub async fn publish_checkpoint(
-        &self,
-        key: ImageKey,
-        facts: ImageFacts,
-        checkpoint: NewCheckpoint,
-        once: Uuid,
-    ) -> Result<(), ClusterError> {
-        let incarnation = self.capacity.incarnation();
-        let command = Command::Checkpoint { node: self.node, incarnation, key: key.clone(), facts, checkpoint };
-        self.propose_claim(key, Some(once), command).await
+        if let Some(checkpoint) = checkpoint {
+            let command = Command::Checkpoint { node: self.node, incarnation, key: key.clone(), facts, checkpoint };
+            return propose_claim(self, key, Some(once), command).await;
+        }
+
+        self.claim(key, facts, incarnation).await?;
+        self.propose(Some(once), Command::PutTemplate { tenant, name, digest }).await?;
+        Ok(())
     }
 
     /// Tells the cluster that this node has the whole image.
     pub async fn claim(&self, key: ImageKey, facts: ImageFacts, incarnation: u64) -> Result<(), ClusterError> {
-        self.propose_claim(key.clone(), None, Command::AddImage { key, facts, node: self.node, incarnation }).await
-    }
-
-    /// Proposes a command that makes this node a holder of an image.
-    async fn propose_claim(&self, key: ImageKey, once: Option<Uuid>, command: Command) -> Result<(), ClusterError> {
-        self.claims.add(key.clone(), self.consensus.stale().epoch);
-        let result = self.propose(once, command).await;
-        if matches!(result, Err(ClusterError::Refused(_))) {
-            self.claims.remove(&key);
-        }
-        result.map(drop)
+        propose_claim(self, key.clone(), None, Command::AddImage { key, facts, node: self.node, incarnation }).await
     }
 
     /// Describes this node for its registration.
@@ -507,4 +495,15 @@ impl Membership {
         let (name, address, labels) = (self.name.clone(), self.address, self.labels.clone());
         NodeFacts { name, address, profile, labels, capacity }
     }
+}
+
+/// Proposes a command that makes a member a holder of an image.
+async fn propose_claim(member: &Membership, key: ImageKey, once: Option<Uuid>, command: Command) -> Result<(), ClusterError> {
+    member.claims.add(key.clone(), member.consensus.stale().epoch);
+
+    let result = member.propose(once, command).await;
+    if matches!(result, Err(ClusterError::Refused(_))) {
+        member.claims.remove(&key);
+    }
+    result.map(drop)
 }

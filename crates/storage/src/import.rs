@@ -89,7 +89,7 @@ impl Importer {
         // A user or another node may have taken the name during the download.
         if Membership::template(&state, name).is_none() {
             let facts = state.images.get(&key_of(image)).map_or(facts, |known| known.facts.clone());
-            hold.record(member.publish(name, image.digest(), facts, once)).await?;
+            hold.record(member.publish(name, image.digest(), facts, None, once)).await?;
         }
         Ok(())
     }

@@ -505,10 +505,7 @@ impl Templates {
         let mut once = member.consensus.new_key();
         let mut unknown = None;
         loop {
-            let published = match checkpoint.clone() {
-                Some(checkpoint) => member.publish_checkpoint(image.key.clone(), facts.clone(), checkpoint, once.id()).await,
-                None => member.publish(name, image.key.digest, facts.clone(), once.id()).await,
-            };
+            let published = member.publish(name, image.key.digest, facts.clone(), checkpoint.clone(), once.id()).await;
             if checkpoint.is_some() && matches!(published, Err(ClusterError::Refused(_))) {
                 // The log would repeat the refusal for this key.
                 once = member.consensus.new_key();

@@ -185,7 +185,7 @@ fn real_branch_to_a_node_with_the_template_sends_only_changed_pages() {
         assert!(image["id"].is_string() && image["digest"].is_null(), "{image}");
     }
     let digests =
-        [node, cluster.node(1)].map(|holder| holder.http("GET", &format!("{path}/digest"), b"").json()["digest"].take());
+        [node, cluster.node(1)].map(|holder| holder.http("POST", &format!("{path}/digest"), b"").json()["digest"].take());
     assert!(digests[0].is_string() && digests[0] == digests[1], "{digests:?}");
 
     // One that does not fit into a request is fetched.

@@ -42,18 +42,18 @@ fn checkpoint(cluster: &mut Cluster, id: u128, tenant: &str, of: u128) {
 #[test]
 fn a_checkpoint_is_recorded_with_its_image_or_not_at_all() {
     let mut cluster = Cluster::new(2, 10);
-    let tenant = key(1).tenant;
+    let tenant = key(2).tenant;
     checkpoint(&mut cluster, 1, tenant.as_str(), 1);
 
     let [old, id] = [1, 2].map(Uuid::from_u128);
     let command = |incarnation| {
         let checkpoint = NewCheckpoint { id, machine: machine(1), history: String::new().into(), dropped: vec![old] };
-        Command::Checkpoint { node: node(1), incarnation, key: key(1), facts: image_facts(), checkpoint }
+        Command::Checkpoint { node: node(1), incarnation, key: key(2), facts: image_facts(), checkpoint }
     };
     let recorded = |cluster: &Cluster| {
         let name = (tenant.clone(), names::checkpoint(&tenant, id).name);
         let checkpoints = Vec::from_iter(cluster.state.histories.checkpoints.keys().copied());
-        (cluster.state.images.contains_key(&key(1)), cluster.state.templates.get(&name).copied(), checkpoints)
+        (cluster.state.images.contains_key(&key(2)), cluster.state.templates.get(&name).copied(), checkpoints)
     };
 
     let incarnation = cluster.state.nodes[&node(1)].incarnation;
@@ -61,7 +61,7 @@ fn a_checkpoint_is_recorded_with_its_image_or_not_at_all() {
     assert_eq!(recorded(&cluster), (false, None, vec![old]));
 
     cluster.run(command(incarnation)).unwrap();
-    assert_eq!(recorded(&cluster), (true, Some(key(1).digest), vec![id]));
+    assert_eq!(recorded(&cluster), (true, Some(key(2).digest), vec![id]));
     assert!(!command(incarnation).may_be_proposed_by(node(2), true));
 }
 

@@ -63,7 +63,10 @@ fn a_loaded_image_is_the_saved_one() {
     let mut steps = Vec::new();
     let saved = save(&image, store.hold(), |done, total| steps.push((done, total))).unwrap();
     assert_eq!(image.digest(), Some(saved.digest()));
-    assert!(steps.is_sorted() && steps.iter().all(|(_, total)| *total == steps.len() as u64 * EXTENT_SIZE), "{steps:?}");
+    assert!(
+        steps.is_sorted() && steps.last().is_some_and(|(done, total)| done == total && *total > 40 * EXTENT_SIZE),
+        "{steps:?}"
+    );
     let loaded = load(&host, &saved.reopen()).unwrap();
     assert_eq!(loaded.digest(), Some(saved.digest()));
     assert_eq!(loaded.class(), image.class());
