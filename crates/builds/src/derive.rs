@@ -61,7 +61,9 @@ impl Build<'_> {
             Ok(close_gate(&machine, rules, deadline)?)
         });
         let saved = match sealing.await {
-            Ok(()) => self.builds.templates.snapshot(self.caller, &id.to_string(), name.name.clone(), true).await.map(drop),
+            Ok(()) => {
+                Box::pin(self.builds.templates.snapshot(self.caller, &id.to_string(), name.name.clone(), true)).await.map(drop)
+            }
             Err(error) => Err(error.into()),
         };
         child.end().await;

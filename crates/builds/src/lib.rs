@@ -18,6 +18,8 @@
 //! | `machine` | the forks in which steps run |
 //! | `derive` | the step of `template build --from` |
 #![forbid(unsafe_code)]
+// Steps nest deeply, and a test build keeps many copies of each future on the stack.
+#![warn(clippy::large_futures)]
 
 mod boot;
 pub mod built_in;
@@ -291,8 +293,10 @@ pub(crate) async fn blocking<T: Send + 'static>(
 }
 
 /// Runs `work` in a task of its own, so that it completes even if the build is cancelled.
-pub(crate) async fn uncancelled<T: Send + 'static, E: From<NodeError> + Send + 'static>(
+pub(crate) fn uncancelled<T: Send + 'static, E: From<NodeError> + Send + 'static>(
     work: impl Future<Output = Result<T, E>> + Send + 'static,
-) -> Result<T, E> {
-    node::spawn::detached(work).await?
+) -> impl Future<Output = Result<T, E>> {
+    // This keeps the work out of the futures of all callers.
+    let work = Box::pin(work);
+    async move { node::spawn::detached(work).await? }
 }

@@ -83,7 +83,7 @@ impl Build<'_> {
         runner.check_free_disk(recipe).await?;
         runner.finish(recipe).await?;
         let found = builds.locator.find(machine.id, Some(builds.local.id())).await?.ok_or(BuildError::MachineExited)?;
-        let saved = builds.tags.snapshot_with_tags(self.caller, &found.record, &recipe.id, &recipe.tags, true).await;
+        let saved = Box::pin(builds.tags.snapshot_with_tags(self.caller, &found.record, &recipe.id, &recipe.tags, true)).await;
         machine.end().await;
         saved?;
         Ok(FullName { tenant: recipe.tenant.clone(), name: recipe.id.clone() })
