@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use types::MachineId;
 
 use super::machine::Jailed;
-use super::patch::PageFile;
+use super::patch::WrittenPages;
 use super::seats::{self, Prepared};
 use super::{Inner, Pool, PoolError, RateLimits, code, keeper};
 use crate::device::virtio::net::flows::Flow;
@@ -97,7 +97,7 @@ impl Jailed {
         let has_used_disk = self.worker.disk.get().is_some_and(|disk| disk.has_been_busy());
         let Some(turn) = self.last.try_turn().filter(|_| !has_used_disk) else { return Ok(None) };
         let Some(image) = self.image().filter(|_| self.may_be_a_patch(&turn)) else { return Ok(None) };
-        let pages = PageFile::create(&turn)?;
+        let pages = WrittenPages::create(&turn)?;
 
         // The clock is read first, so that the result is too early rather than too late.
         let now_ns = monotonic_ns();

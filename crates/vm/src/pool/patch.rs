@@ -33,12 +33,12 @@ const WORKER_BYTES_MAX: u64 = 4 << 20;
 
 /// The file into which a worker copies its written pages. The kernel charges them to the worker, so its memory limit is higher
 /// while this exists.
-pub(super) struct PageFile<'a> {
+pub(super) struct WrittenPages<'a> {
     pub(super) file: File,
     turn: &'a Turn,
 }
 
-impl<'a> PageFile<'a> {
+impl<'a> WrittenPages<'a> {
     pub(super) fn create(turn: &'a Turn) -> Result<Self, PoolError> {
         let bytes = PAGES_MAX * PAGE_SIZE;
         let file = memfd::create("farfork-pages", bytes).map_err(no_memfd)?;
@@ -47,7 +47,7 @@ impl<'a> PageFile<'a> {
     }
 }
 
-impl Drop for PageFile<'_> {
+impl Drop for WrittenPages<'_> {
     fn drop(&mut self) {
         // The worker may still have the file. If it cannot be emptied, it counts towards the worker's limit.
         let _ = memfd::empty(&self.file);
@@ -75,7 +75,7 @@ impl Jailed {
         origin: &Arc<Image>,
         restrictions: &[u8],
     ) -> Result<Option<Frozen>, PoolError> {
-        let pages = PageFile::create(turn)?;
+        let pages = WrittenPages::create(turn)?;
         let changes_file = memfd::create("farfork-changes", Changes::encoded_size_max(self.class())).map_err(no_memfd)?;
         let checked = self.request_freeze(&ToWorker::FreezeSmall, &[changes_file.as_fd(), pages.file.as_fd()])?;
 
