@@ -381,6 +381,9 @@ pub const MEMBER_CONNECTIONS: &str = "member-connections";
 /// The wait for [`ToAgent::Go`]. If [`Identity::without`] lists it and no step fails, the agent opens the gate itself, and reports
 /// that as a last step of this name. Otherwise the host must still send `Go`, which the agent of an earlier template needs.
 pub const WAIT_FOR_GO: &str = "wait-for-go";
+/// The end of the identity's connection. If [`Identity::without`] lists it and the gate is open, the agent reports that as a last
+/// step of this name. The connection is then like a new one, whose first message is `Hello`, and can carry the first command.
+pub const DISCONNECT: &str = "disconnect";
 
 /// Values that the host sends to a newly forked machine to make it distinct from its parent and siblings.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

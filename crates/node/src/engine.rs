@@ -30,8 +30,9 @@ pub use saved::Store;
 pub use vm::Ended;
 pub use vm::pool::{ForkTimes, PageOutCause};
 
-/// Gives a machine its identity, through the connections to its agent that the second argument opens.
-pub type Identify = Box<dyn Fn(MachineId, Reconnect<'_>) -> Result<(), AgentError> + Send + Sync>;
+/// Gives a machine its identity, through the connections to its agent that the second argument opens. Returns a connection that is
+/// as good as new, if one is left.
+pub type Identify = Box<dyn Fn(MachineId, Reconnect<'_>) -> Result<Option<UnixStream>, AgentError> + Send + Sync>;
 
 /// The machines on one host. The node chooses their IDs.
 pub trait Machines: Send + Sync + 'static {
@@ -42,6 +43,9 @@ pub trait Machines: Send + Sync + 'static {
     fn connect(&self, _machine: MachineId) -> Result<UnixStream, EngineError> {
         Err(no_guests())
     }
+
+    /// Keeps a connection that is as good as new for the next [`Self::connect`], which saves the guest the work of accepting one.
+    fn keep_connection(&self, _machine: MachineId, _stream: UnixStream) {}
 
     /// Returns the guest network, if this node was started with one.
     fn guest_network(&self) -> Option<&GuestNetwork> {

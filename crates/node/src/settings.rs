@@ -76,6 +76,8 @@ pub struct MachineSettings {
     pub awaits_variables: bool,
     /// Whether the children have a way out only because of their private networks.
     pub is_way_out_borrowed: bool,
+    /// Whether the node has room only for children that start at their first use. The fork fails if they cannot wait for that.
+    pub must_start_later: bool,
 }
 
 /// A machine's access to the outside.
@@ -282,6 +284,7 @@ impl MachineSettings {
             inheritance: None,
             is_replacement: false,
             is_way_out_borrowed: false,
+            must_start_later: false,
         })
     }
 

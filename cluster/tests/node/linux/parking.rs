@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use serde_json::Value;
 
 use super::disks::only_child;
-use super::{BASE, PYTHON, Shared, eval, fork, in_time, node, provide, provide_with, sh};
+use super::{BASE, PYTHON, Shared, cpu, eval, fork, in_time, node, provide, provide_with, sh};
 use crate::cluster::stage::Cluster;
 use crate::support::{Node, ids};
 
@@ -137,6 +137,37 @@ fn real_children_start_at_their_first_use_only_if_their_template_has_nothing_to_
     provide_with(&node, "waiting", &["--rootfs", "base", "--ram", "64MiB", "--warm", "(sleep 3000 >/dev/null 2>&1 &)"]);
     let children = ids(&node.json(&["fork", "waiting", "-n", "9"])["children"]);
     assert!(!children.iter().any(|child| is_parked(&node, child)));
+}
+
+#[test]
+fn real_fork_needs_room_only_for_the_children_that_start() {
+    const LIMIT: &str = "--machine-memory=128MiB";
+    let mut cluster = Cluster::unstarted("unstarted", 1);
+    cluster.node_args.extend([cpu(), LIMIT.to_owned()]);
+    let cluster = cluster.joined(1);
+    let member = cluster.node(0);
+    let alone = node(&[LIMIT]);
+
+    provide(member, BASE);
+    provide(&alone, BASE);
+
+    for (node, placement) in [(member, &[][..]), (member, &["--on", "node-0"]), (&alone, &[])] {
+        let fork = |more: &[&'static str]| [&["fork", BASE.name, "-n", "130"], placement, more].concat();
+
+        let children = ids(&node.json(&fork(&[]))["children"]);
+        assert_eq!(children.len(), 130);
+        assert_eq!(sh(node, &children[129], "hostname"), format!("m-{}", &children[129][24..]));
+        node.json(&["kill", "--all"]);
+
+        // A memory limit is reserved in full.
+        assert_ne!(node.cli(&fork(&["--memory-limit", "64MiB"])).code, Some(0));
+        node.cli(&["kill", "--all"]);
+    }
+
+    provide_with(&alone, "waiting", &["--rootfs", "base", "--ram", "64MiB", "--warm", "(sleep 3000 >/dev/null 2>&1 &)"]);
+    let refused = alone.cli(&["fork", "waiting", "-n", "130"]);
+    assert!(refused.code != Some(0) && refused.err.contains("the fork needs 130 MiB"), "{refused:?}");
+    assert_eq!(alone.machines(), Vec::<String>::new());
 }
 
 #[test]

@@ -11,8 +11,8 @@ use super::volumes::Fill;
 use super::{Guest, build, commands, compare, entries, etc, exec, files, gate, identity, log, ports, programs, workload};
 use crate::compare::CompareRequest;
 use crate::protocol::{
-    FrameError, FromAgent, LONG_MAX, Outcome, Phase, REVISION, STEPS_MAX, Step, ToAgent, VERSION, WAIT_FOR_GO, decode, receive,
-    receive_pieces, send,
+    DISCONNECT, FrameError, FromAgent, Identity, LONG_MAX, Outcome, Phase, REVISION, STEPS_MAX, Step, ToAgent, VERSION,
+    WAIT_FOR_GO, decode, receive, receive_pieces, send,
 };
 use crate::sandbox::FileOrder;
 
@@ -32,23 +32,56 @@ fn is_gone(error: &io::Error) -> bool {
 }
 
 fn serve_requests(guest: &Guest, stream: &mut VsockStream) -> Result<(), FrameError> {
-    let ToAgent::Hello { version } = receive(stream)? else {
-        return send(stream, &refused("the first message must be Hello"));
+    'handshake: loop {
+        let ToAgent::Hello { version } = receive(stream)? else {
+            return send(stream, &refused("the first message must be Hello"));
+        };
+        send(stream, &FromAgent::Hello { version: VERSION, phase: guest.phase() })?;
+        if version != VERSION {
+            return send(stream, &refused(&format!("this agent uses protocol version {VERSION}, not {version}")));
+        }
+
+        let mut inbox = None;
+        loop {
+            match receive(stream)? {
+                ToAgent::QuietTime => return send(stream, &super::quiet::report(guest)),
+                ToAgent::Identity(new) => {
+                    if take_identity(guest, stream, &new)? {
+                        continue 'handshake;
+                    }
+                }
+                ToAgent::Long { bytes } => {
+                    let request = receive_long(stream, bytes)?;
+                    serve_one(guest, stream, &mut inbox, request)?;
+                }
+                request => serve_one(guest, stream, &mut inbox, request)?,
+            }
+        }
+    }
+}
+
+/// Applies an identity and reports its steps. Returns whether the connection begins anew.
+fn take_identity(guest: &Guest, stream: &mut VsockStream, new: &Identity) -> Result<bool, FrameError> {
+    guest.trust.remove_unless_for(new.id);
+    let mut steps = identity::apply(guest, new);
+
+    let has_failed = steps.iter().any(|step| matches!(step.outcome, Outcome::Failed(_)));
+    let mut skips = |name: &str| {
+        let is_skipped = steps.len() < STEPS_MAX && new.without.iter().any(|step| step == name);
+        steps.extend(is_skipped.then(|| Step { name: name.to_owned(), took_us: 0, outcome: Outcome::Done }));
+        is_skipped
     };
-    send(stream, &FromAgent::Hello { version: VERSION, phase: guest.phase() })?;
-    if version != VERSION {
-        return send(stream, &refused(&format!("this agent uses protocol version {VERSION}, not {version}")));
+
+    if guest.phase() == Phase::Ready
+        && !has_failed
+        && skips(WAIT_FOR_GO)
+        && let Err(error) = gate::open(guest)
+    {
+        return send(stream, &failed("opening the gate", &error)).map(|()| false);
     }
 
-    let mut inbox = None;
-    loop {
-        let request = match receive(stream)? {
-            ToAgent::Long { bytes } => receive_long(stream, bytes)?,
-            ToAgent::QuietTime => return send(stream, &super::quiet::report(guest)),
-            request => request,
-        };
-        serve_one(guest, stream, &mut inbox, request)?;
-    }
+    let begins_anew = guest.phase() == Phase::Running && skips(DISCONNECT);
+    send(stream, &FromAgent::Ready(steps)).map(|()| begins_anew)
 }
 
 fn receive_long(stream: &mut VsockStream, bytes: u32) -> Result<ToAgent, FrameError> {
@@ -97,19 +130,6 @@ fn serve_one<'a>(
     }
     match request {
         ToAgent::Hello { .. } => send(stream, &FromAgent::Hello { version: REVISION, phase: guest.phase() }),
-        ToAgent::Identity(new) => {
-            guest.trust.remove_unless_for(new.id);
-            let mut steps = identity::apply(guest, &new);
-
-            let may_open = guest.phase() == Phase::Ready && new.without.iter().any(|step| step == WAIT_FOR_GO);
-            if may_open && steps.len() < STEPS_MAX {
-                if let Err(error) = gate::open(guest) {
-                    return send(stream, &failed("opening the gate", &error));
-                }
-                steps.push(Step { name: WAIT_FOR_GO.to_owned(), took_us: 0, outcome: Outcome::Done });
-            }
-            send(stream, &FromAgent::Ready(steps))
-        }
         ToAgent::Go => respond(stream, gate::open(guest)),
         ToAgent::Gate(rules) => match guest.trust.remove().and_then(|()| gate::close(guest, rules)) {
             Ok(found) => send(stream, &FromAgent::Gated { found }),

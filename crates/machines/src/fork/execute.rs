@@ -197,7 +197,9 @@ impl Forks {
         mut placement: Placement,
         began: Instant,
     ) -> Result<ForkAnswer, OperationError> {
-        let (image, unplaced) = (placement.image.clone(), placement.unplaced.take());
+        let image = placement.image.clone();
+        let mut unplaced = placement.unplaced.take();
+        let overflow = std::mem::take(&mut placement.overflow);
         let search = RoomSearch::begin(self.local.member()?, ROOM_TIMEOUT);
         let mut results = self.start_parts(caller, placement).await?;
         let mut failed_nodes = Vec::new();
@@ -220,6 +222,14 @@ impl Forks {
             results.retain(|part| !is_unstarted(part));
             results.extend(more);
         }
+
+        if results.iter().all(|(_, _, result)| result.is_ok()) {
+            let more = Box::pin(self.start_each(caller, overflow)).await;
+            if more.iter().any(|(_, _, result)| result.is_ok()) {
+                results.extend(more);
+                unplaced = None;
+            }
+        }
         merge(&self.local.member()?.consensus.stale(), results, unplaced, began)
     }
 
@@ -234,12 +244,16 @@ impl Forks {
             let open = |(node, sources)| member.propose(None, Command::Open { key: image.clone(), node, sources });
             futures_util::future::try_join_all(level.map(open).collect::<Vec<_>>()).await?;
         }
+        Ok(self.start_each(caller, parts).await)
+    }
+
+    async fn start_each(&self, caller: &Caller, parts: Vec<(NodeId, ForkRequest)>) -> Vec<Part> {
         let mut starts = Vec::new();
         for (node, part) in parts {
             let count = part.count;
             starts.push(async move { (node, count, self.start_part(caller, node, part).await) });
         }
-        Ok(futures_util::future::join_all(starts).await)
+        futures_util::future::join_all(starts).await
     }
 
     /// Starts one node's share of a fork's children. `node` may be this node or another member.

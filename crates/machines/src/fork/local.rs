@@ -10,9 +10,10 @@ use base64::engine::general_purpose::STANDARD;
 use control::state::{ImageKey, Resources};
 use futures_util::future::BoxFuture;
 use membership::capacity::{Priority, ROOM_TIMEOUT, Room, RoomRequest};
+use membership::operation_error::is_out_of_capacity;
 use membership::{Membership, OperationError};
 use node::engine::{EngineError, ErrorKind};
-use node::service::{EncodedPatch, ForkFrom, ForkSpec, check_count};
+use node::service::{EncodedPatch, ForkFrom, ForkSpec, UNSTARTED_BYTES, check_count};
 use node::view::fork_answer;
 use node::{Class, MachineSettings, NodeAddress, NodeError};
 use tokio::time::Instant;
@@ -150,7 +151,26 @@ impl Forks {
         }
 
         let count = spec.count;
-        self.start_in_room(spec, &|each| RoomRequest { count, each, priority: Priority::Normal, timeout: ROOM_TIMEOUT }).await
+        let request_for = |each| RoomRequest { count, each, priority: Priority::Normal, timeout: ROOM_TIMEOUT };
+        // A memory limit is reserved even while its machine has no worker.
+        let fallback = (spec.may_start_later() && spec.limit_bytes.is_none()).then(|| spec.clone());
+
+        match (self.start_in_room(spec, &request_for).await, fallback) {
+            (Err(error), Some(spec)) if is_out_of_capacity(error.code()) => Box::pin(self.start_later(spec, error)).await,
+            (started, _) => started,
+        }
+    }
+
+    /// Forks children that start at their first use, and so need little room. If that is not possible, returns the `refusal` of
+    /// their ordinary fork.
+    async fn start_later(&self, mut spec: ForkSpec, refusal: OperationError) -> Result<ForkAnswer, OperationError> {
+        let each = Resources { memory_bytes: UNSTARTED_BYTES, cpu_millis: 0, machines: 1 };
+        let request = RoomRequest { count: spec.count, each, priority: Priority::Normal, timeout: Duration::ZERO };
+        spec.settings.must_start_later = true;
+
+        self.start_in_room(spec, &|_| request)
+            .await
+            .map_err(|error| if is_out_of_capacity(error.code()) { refusal } else { error })
     }
 
     /// Starts the machines of a group, each by a fork of one child with a known ID, and returns the ID of each one's image. They
@@ -323,8 +343,12 @@ pub(crate) fn spec_of(request: ForkRequest) -> Result<ForkSpec, NodeError> {
             Err(_) => return Err(NodeError::UnknownMachine { id }),
         },
         ForkSource::Remote(_) if let Some(patch) = &request.patch => {
-            // An empty patch is rejected when it is opened, like any other invalid one.
-            ForkFrom::Patch(EncodedPatch::new(STANDARD.decode(patch.expose()).unwrap_or_default()))
+            let invalid = |error| EngineError {
+                kind: ErrorKind::BadImage,
+                message: format!("the patch is not valid base64: {error}"),
+                remedy: "run the same version of farfork on both nodes".to_owned(),
+            };
+            ForkFrom::Patch(EncodedPatch::new(STANDARD.decode(patch.expose()).map_err(invalid)?))
         }
         ForkSource::Remote(RemoteSource { image, holders }) => {
             let holders = holders.iter().map(|holder| holder.parse::<NodeAddress>()).collect::<Result<_, _>>()?;

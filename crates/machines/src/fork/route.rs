@@ -36,6 +36,8 @@ use membership::{ClusterError, Membership, OperationError, labels, node_names};
 use node::{NodeAddress, NodeError};
 use types::{NodeId, Tenant};
 
+use super::local::spec_of;
+
 /// Inputs of a routing decision, besides the request.
 pub(crate) struct Facts<'a> {
     pub(crate) caller: &'a Caller,
@@ -113,6 +115,9 @@ pub(crate) struct Placement {
     pub(crate) parts: Vec<(NodeId, ForkRequest)>,
     /// The failure to report for children that no node has room for.
     pub(crate) unplaced: Option<Failure>,
+    /// Requests that share those children among the same nodes. They fit after all if they start at their first use, which only
+    /// a node can find out.
+    pub(crate) overflow: Vec<(NodeId, ForkRequest)>,
 }
 
 /// Returns the next action for a request whose limits have been checked, or the reason to refuse it.
@@ -258,10 +263,28 @@ fn place(state: &State, loads: &Loads, image: &ImageKey, request: &ForkRequest) 
         let sources = plan.opens.iter().find(|(id, _)| *id == node).map(|(_, sources)| sources.as_slice());
         (node, part(state, sources, image, node, ForkRequest { count, ..request.clone() }))
     });
-    let parts = parts.collect();
+    let parts: Vec<_> = parts.collect();
+    let may_start_later = || request.env.is_empty() && spec_of(request.clone()).is_ok_and(|spec| spec.may_start_later());
+    let overflow =
+        if plan.left > 0 && request.limit_bytes.is_none() && may_start_later() { share(plan.left, &parts) } else { Vec::new() };
     let unplaced = (plan.left > 0)
         .then(|| OperationError::from(no_place(state, &plan, request.count)).of(format!("{} nowhere", plan.left)));
-    Ok(Placement { image: image.clone(), opens: plan.opens, parts, unplaced })
+    Ok(Placement { image: image.clone(), opens: plan.opens, parts, unplaced, overflow })
+}
+
+/// Returns further requests like `parts`, for `count` children together. Each part gets a share in proportion to its own size.
+fn share(count: u64, parts: &[(NodeId, ForkRequest)]) -> Vec<(NodeId, ForkRequest)> {
+    let mut left = count;
+    let mut weight: u64 = parts.iter().map(|(_, part)| part.count).sum();
+    let mut shares = Vec::new();
+
+    for (node, part) in parts {
+        let count = left * part.count / weight;
+        left -= count;
+        weight -= part.count;
+        shares.extend((count > 0).then(|| (*node, ForkRequest { count, ..part.clone() })));
+    }
+    shares
 }
 
 /// Builds the request for one node's part of a fork. `sources` is given if the node is only now told to open the image, and

@@ -118,6 +118,13 @@ impl BlockingClient {
         (self.until, self.deadline) = (Instant::now() + timeout, timeout);
     }
 
+    /// Returns the stream, without this client's timeouts. `None` if the agent has sent more than was asked for.
+    #[must_use]
+    pub fn into_stream(self) -> Option<UnixStream> {
+        let stream = self.stream.buffer().is_empty().then(|| self.stream.into_inner())?;
+        stream.set_read_timeout(None).and_then(|()| stream.set_write_timeout(None)).ok().map(|()| stream)
+    }
+
     /// Sends several messages in one write, without waiting for their responses.
     ///
     /// # Errors

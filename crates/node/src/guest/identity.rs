@@ -13,7 +13,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use agent::compare::CompareRequest;
 use agent::protocol::{
-    Exec, FromAgent, Identity, MEMBER_CONNECTIONS, Outcome, Phase, STEPS_MAX, Step, TEXT_MAX, ToAgent, WAIT_FOR_GO,
+    DISCONNECT, Exec, FromAgent, Identity, MEMBER_CONNECTIONS, Outcome, Phase, STEPS_MAX, Step, TEXT_MAX, ToAgent, WAIT_FOR_GO,
 };
 use network::{GuestId, Link};
 use serde::{Deserialize, Serialize};
@@ -86,6 +86,15 @@ impl Readiness {
     }
 }
 
+/// A child that is ready for user code.
+#[derive(Debug)]
+pub struct Ready {
+    /// The report of its identity.
+    pub readiness: Readiness,
+    /// The connection that has carried the identity, if its agent has made it as good as new.
+    pub connection: Option<UnixStream>,
+}
+
 /// A child of a template that has its identity, and whose processes are still stopped.
 #[derive(Debug)]
 pub struct Identified {
@@ -137,33 +146,19 @@ impl Identified {
     ///
     /// # Errors
     /// As for [`assign`].
-    pub fn start(mut self, link: Option<Link>, since: Instant) -> Result<Readiness, AgentError> {
+    pub fn start(mut self, link: Option<Link>, since: Instant) -> Result<Ready, AgentError> {
         self.client.set_timeout(RESUME_TIMEOUT);
-        // The agent treats a second identity with the same ID as a resume. User code must not run with wrong addresses, so the
-        // gate opens in the same round trip only if they do not change.
+        // The agent treats a second identity with the same ID as a resume.
         let is_new_link = link != self.link();
         let unneeded_steps = if is_new_link { &[][..] } else { &NETWORK_STEPS };
         let mut without = skipped_steps();
         without.extend(unneeded_steps.iter().map(|step| (*step).to_owned()));
 
-        let update = identity_message(self.id.into(), link, &without);
-        let mut updated = if is_new_link {
-            self.client.send_all(&[update])?;
-            let updated = receive_report(&mut self.client, self.id.into(), link, since)?;
-            self.client.send_all(&[ToAgent::Go])?;
-            updated
-        } else {
-            self.client.send_all(&[update, ToAgent::Go])?;
-            receive_report(&mut self.client, self.id.into(), link, since)?
-        };
-        match self.client.next_message()? {
-            FromAgent::Done => {}
-            other => return Err(unexpected(&other)),
-        }
+        let Ready { readiness: mut updated, connection } = send_identity(self.client, self.id.into(), link, &without, since)?;
         updated.steps.retain(|step| !unneeded_steps.contains(&step.name.as_str()));
         let newest = |step: Step| updated.steps.iter().find(|other| other.name == step.name).cloned().unwrap_or(step);
         updated.steps = self.readiness.steps.into_iter().map(newest).collect();
-        Ok(Readiness { after: since.elapsed(), ..updated })
+        Ok(Ready { readiness: updated, connection })
     }
 }
 
@@ -200,7 +195,7 @@ pub fn assign(
     id: MachineId,
     link: Option<Link>,
     fork: Fork,
-) -> Result<Readiness, AgentError> {
+) -> Result<Ready, AgentError> {
     let all = TIMEOUT + TIMEOUT_EACH * fork.children;
     let left = all.saturating_sub(fork.since.elapsed()).min(TIMEOUT);
     if left.is_zero() {
@@ -227,7 +222,7 @@ pub fn assign_copy(
     if !matches!(link.and_then(|link| link.guest), Some(GuestId::Tap(_))) {
         without.push("addresses".to_owned());
     }
-    send_identity(greet(stream, reconnect, TIMEOUT)?, subject, link, &without, since)
+    Ok(send_identity(greet(stream, reconnect, TIMEOUT)?, subject, link, &without, since)?.readiness)
 }
 
 /// Gives a running machine the identity of the one that it replaces. If it keeps its link, it also keeps its connections.
@@ -246,7 +241,7 @@ pub fn reassign(
     if !is_new_link {
         without.extend(NETWORK_STEPS.map(str::to_owned));
     }
-    send_identity(greet(stream, reconnect, TIMEOUT)?, subject, link, &without, since)
+    Ok(send_identity(greet(stream, reconnect, TIMEOUT)?, subject, link, &without, since)?.readiness)
 }
 
 /// Sets the guest's clock and IP address after a resume. Errors in the guest do not make the resume fail.
@@ -267,7 +262,7 @@ pub(crate) fn update(
     link: Option<Link>,
     since: Instant,
 ) -> Result<Readiness, AgentError> {
-    send_identity(client, subject, link, &NOT_ON_RESUME.map(str::to_owned), since)
+    Ok(send_identity(client, subject, link, &NOT_ON_RESUME.map(str::to_owned), since)?.readiness)
 }
 
 /// Stops the processes of a child that exists only so that its files can be read. It gets no identity.
@@ -304,16 +299,19 @@ fn send_identity(
     link: Option<Link>,
     without: &[String],
     since: Instant,
-) -> Result<Readiness, AgentError> {
-    let without = [without, &[WAIT_FOR_GO.to_owned()]].concat();
+) -> Result<Ready, AgentError> {
+    let without = [without, &[WAIT_FOR_GO, DISCONNECT].map(str::to_owned)].concat();
     client.send_all(&[identity_message(subject, link, &without)])?;
     let mut readiness = receive_report(&mut client, subject, link, since)?;
 
+    let is_like_new = readiness.steps.pop_if(|step| step.name == DISCONNECT).is_some();
     let is_open = readiness.steps.pop_if(|step| step.name == WAIT_FOR_GO).is_some();
     if readiness.was_gated && !is_open {
         client.request_done(&ToAgent::Go)?;
     }
-    Ok(Readiness { after: since.elapsed(), ..readiness })
+
+    let connection = if is_like_new { client.into_stream() } else { None };
+    Ok(Ready { readiness: Readiness { after: since.elapsed(), ..readiness }, connection })
 }
 
 /// Returns a machine's identity, with a new seed and the current time.
@@ -416,7 +414,7 @@ mod tests {
         assert!(matches!(fork(Phase::Gated, "main"), Err(AgentError::Failed(_))));
         assert!(matches!(fork(Phase::Running, "rng"), Err(AgentError::Failed(_))));
         assert_eq!(
-            fork(Phase::Running, "main").unwrap().steps[0].outcome,
+            fork(Phase::Running, "main").unwrap().readiness.steps[0].outcome,
             Outcome::Skipped("failed: No such process".to_owned())
         );
     }
@@ -446,8 +444,9 @@ mod tests {
                 matches!(receive(&mut its), Ok(ToAgent::Go)) && send(&mut its, &FromAgent::Done).is_ok()
             });
 
-            let readiness = assign(ours, &|| None, id(), None, Fork { since: Instant::now(), children: 1 }).unwrap();
-            assert_eq!((readiness.steps, agent.join().unwrap()), (Vec::new(), !opens_gate));
+            let ready = assign(ours, &|| None, id(), None, Fork { since: Instant::now(), children: 1 }).unwrap();
+            assert_eq!(ready.connection.map(|stream| stream.read_timeout().unwrap()), opens_gate.then_some(None));
+            assert_eq!((ready.readiness.steps, agent.join().unwrap()), (Vec::new(), !opens_gate));
         }
     }
 
@@ -455,6 +454,9 @@ mod tests {
     fn reconnects_after_a_reset() {
         let (reset, _) = UnixStream::pair().unwrap();
         let reconnect = || Some(failing_agent(Phase::Running, "main").0);
-        assert_eq!(assign(reset, &reconnect, id(), None, Fork { since: Instant::now(), children: 1 }).unwrap().steps.len(), 1);
+        assert_eq!(
+            assign(reset, &reconnect, id(), None, Fork { since: Instant::now(), children: 1 }).unwrap().readiness.steps.len(),
+            1
+        );
     }
 }

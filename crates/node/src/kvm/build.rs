@@ -23,7 +23,7 @@ use vm::pool::Jailed;
 use super::errors::pool_error;
 use super::{KnownImage, KvmEngine};
 use crate::engine::{EngineError, ErrorKind, ImageFacts, no_guest_network};
-use crate::guest::identity::{self, Fork};
+use crate::guest::identity::{self, Fork, Ready};
 use crate::guest::start::Start;
 use crate::guest::template::{self, BuildSpec, Parent, Root, Stage};
 use crate::guest::{ended_error, guest_error};
@@ -114,7 +114,12 @@ impl KvmEngine {
             None,
             Fork { since: Instant::now(), children: 1 },
         );
-        let readiness = assigned.map_err(|error| guest_error("starting the first child", &error, &Parent::console(&child)))?;
+        let Ready { readiness, connection } =
+            assigned.map_err(|error| guest_error("starting the first child", &error, &Parent::console(&child)))?;
+        if let Some(stream) = connection {
+            child.keep_stream(agent::protocol::PORT, stream);
+        }
+
         let until_ready = child.touched().map_err(pool_error)?;
         template::run_empty_command(&child);
         if readiness.steps.iter().any(|step| step.outcome == Outcome::Skipped(MAIN_IS_PASSIVE.to_owned())) {

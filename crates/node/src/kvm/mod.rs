@@ -274,6 +274,12 @@ impl Machines for KvmEngine {
         jailed.connect(agent::protocol::PORT).map_err(pool_error)
     }
 
+    fn keep_connection(&self, machine: MachineId, stream: UnixStream) {
+        if let Ok(Form::Awake(jailed)) = self.running(machine).map(|running| running.machine.peek()) {
+            jailed.keep_stream(agent::protocol::PORT, stream);
+        }
+    }
+
     fn guest_network(&self) -> Option<&GuestNetwork> {
         self.network.as_deref()
     }

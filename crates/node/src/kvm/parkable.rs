@@ -191,10 +191,14 @@ impl Start {
         let forked = pool.fork(&self.image, &[id], options).pop().expect("fork returns one result per ID");
         let (jailed, _) = forked.map_err(pool_error)?;
 
-        (self.identify)(id, &|| jailed.connect(PORT).ok()).map_err(|error| {
+        let connection = (self.identify)(id, &|| jailed.connect(PORT).ok()).map_err(|error| {
             let (console, _) = jailed.console().unwrap_or_default();
             guest_error(&format!("starting machine {id} at its first use"), &error, &console)
         })?;
+
+        if let Some(stream) = connection {
+            jailed.keep_stream(PORT, stream);
+        }
         Ok(jailed)
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use types::{FullName, MachineId};
 
-use super::fork::{ForkFrom, ForkSpec};
+use super::fork::{ForkFrom, ForkSpec, UNSTARTED_BYTES};
 use super::machines::Machines;
 use super::{ImageView, Service};
 use crate::engine::{EngineError, ErrorKind};
@@ -32,7 +32,8 @@ impl Service {
             }
             ForkFrom::Template(_) | ForkFrom::Image(_) | ForkFrom::Remote { .. } | ForkFrom::Patch(_) => 0,
         };
-        self.machines.check_room("the fork", image_bytes.saturating_add(children.saturating_mul(MACHINE_BYTES_MIN)))
+        let each_bytes = if spec.settings.must_start_later { UNSTARTED_BYTES } else { MACHINE_BYTES_MIN };
+        self.machines.check_room("the fork", image_bytes.saturating_add(children.saturating_mul(each_bytes)))
     }
 
     /// Makes room for a machine that moves here, beside the others that do. Its memory becomes an image, which cannot be paged out.

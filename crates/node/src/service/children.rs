@@ -11,14 +11,14 @@ use types::MachineId;
 use types::time::microseconds;
 use vm::class::Devices;
 
-use super::fork::{ForkFrom, ForkSpec};
+use super::fork::{AT_ONCE_MAX, ForkFrom, ForkSpec};
 use super::machines::Machines;
 use super::{Outcome, batch_outcome, in_parallel};
-use crate::engine::{Ended, EngineError, ErrorKind, ForkOptions, ForkTimes, Forked, SpareRequest};
+use crate::engine::{Ended, Engine, EngineError, ErrorKind, ForkOptions, ForkTimes, Forked, SpareRequest};
 use crate::error::NodeError;
 use crate::guest::blocking::{AgentError, BlockingClient};
 use crate::guest::guest_error;
-use crate::guest::identity::{self, Fork, Identified, Readiness, Reconnect, Subject};
+use crate::guest::identity::{self, Fork, Identified, Readiness, Ready, Reconnect, Subject};
 use crate::history;
 use crate::metrics;
 use crate::published::{Ports, Published};
@@ -31,9 +31,6 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Number of children with an agent that start at once, for each of the host's processors.
 const WAVE_PER_CPU: usize = 64;
-
-/// In a fork of more children than this, those of a template that has nothing to do start at their first use.
-const AT_ONCE_MAX: usize = 8;
 
 type Children = Outcome<Child, MachineId>;
 
@@ -50,15 +47,15 @@ impl Machines {
         let is_connected = spec.network || follows_rules && !is_member;
         let rules = is_connected.then(|| spec.settings.rules.clone().unwrap_or_default());
         let rules = rules.map(|rules| self.with_interception(rules, &image.facts.tenant));
-        // A job keeps the processors busy, so spare children would only add work.
-        let is_plain = spec.settings.terms.rate_limits.is_empty()
-            && spec.settings.terms.volumes.is_empty()
-            && !is_member
-            && !spec.settings.is_inspection();
         let is_routed = self.engine.guest_network().is_some_and(GuestNetwork::is_routed);
         let is_linked_early = is_routed && rules.as_ref().is_some_and(|rules| rules.interception().is_none());
+        let may_start_later = has_agent && self.engine.parks() && rules.is_none() && spec.may_start_later();
+        if spec.settings.must_start_later && !may_start_later {
+            return Err(cannot_start_later().into());
+        }
+
         let node = *self.node.lock();
-        let spares = (has_agent && !is_resume && !spec.settings.purpose.is_task() && is_plain).then_some(SpareRequest {
+        let spares = (has_agent && spec.is_plain()).then_some(SpareRequest {
             image: image.facts.id,
             count: spec.count,
             limit_bytes: spec.limit_bytes,
@@ -90,11 +87,9 @@ impl Machines {
         if has_agent {
             // A guest that waits for its identity uses the processors too, so a large fork starts its children in waves.
             let size = WAVE_PER_CPU * crate::cores::count();
-            let has_no_input = rules.is_none() && spec.settings.ports.is_empty() && !spec.settings.awaits_variables;
-            let is_branch = matches!(spec.from, ForkFrom::Machine(_));
-            let may_wait = self.engine.parks() && spares.is_some() && has_no_input && !is_branch && ids.len() > AT_ONCE_MAX;
+            let may_wait = spec.settings.must_start_later || may_start_later && ids.len() as u64 > AT_ONCE_MAX;
             // The first child shows whether the others can wait.
-            let (first, others) = ids.split_at(usize::from(may_wait));
+            let (first, others) = ids.split_at(ids.len().min(may_wait.into()));
 
             options.reserved = if may_wait { 0 } else { ids.len().saturating_sub(size) };
             for wave in first.chunks(1).chain(others.chunks(size)) {
@@ -109,6 +104,11 @@ impl Machines {
                 if wave == first {
                     if self.fork_later(first[0], others, (image, spec), claim_bytes, began) {
                         running.extend(others);
+                        break;
+                    }
+                    if spec.settings.must_start_later {
+                        let failed = running.drain(..).map(|id| (id, self.end_failed(id, cannot_start_later())));
+                        failures.extend(failed);
                         break;
                     }
                     options.reserved = others.len().saturating_sub(size);
@@ -169,11 +169,12 @@ impl Machines {
         let registry = Arc::downgrade(&self.registry);
         let identify = Box::new(move |id: MachineId, connect: Reconnect<'_>| {
             let fork = Fork { since: Instant::now(), children: 1 };
-            let readiness = identity::assign(connect().ok_or(AgentError::Gone)?, connect, id, None, fork)?;
+            let Ready { readiness, connection } =
+                identity::assign(connect().ok_or(AgentError::Gone)?, connect, id, None, fork)?;
             if let Some(registry) = registry.upgrade() {
                 registry.ready(id, readiness);
             }
-            Ok(())
+            Ok(connection)
         });
 
         let readiness = self.known(sibling).and_then(|machine| machine.readiness);
@@ -210,7 +211,8 @@ impl Machines {
             let started = self.engine.set_running(id, true).and_then(|()| {
                 let first = began.elapsed();
                 let link = self.connect_spare(id, identified.link(), network)?;
-                Ok((first, identified.start(link, began).map_err(|error| guest_error("setting the clock", &error, &[]))?))
+                let ready = identified.start(link, began).map_err(|error| guest_error("setting the clock", &error, &[]))?;
+                Ok((first, keep_connection(&*self.engine, id, ready)))
             });
             let (first, readiness) = started
                 .inspect_err(|error| {
@@ -357,7 +359,8 @@ impl Machines {
             }
             let assigned = match settings.original {
                 Some(_) => identity::assign_copy(stream, &reconnect, subject, link, fork.since),
-                None => identity::assign(stream, &reconnect, *id, link, fork),
+                None => identity::assign(stream, &reconnect, *id, link, fork)
+                    .map(|ready| keep_connection(&*self.engine, *id, ready)),
             };
             assigned.map_err(|error| {
                 let (console, _) = self.engine.console(*id).unwrap_or_default();
@@ -484,6 +487,22 @@ impl Machines {
             (Err(ended @ NodeError::Ended { .. }), ErrorKind::UnknownMachine) => ended,
             (Err(_), _) => proof.into(),
         }
+    }
+}
+
+/// Leaves the connection of a child's identity to its first command.
+fn keep_connection(engine: &dyn Engine, id: MachineId, ready: Ready) -> Readiness {
+    if let Some(stream) = ready.connection {
+        engine.keep_connection(id, stream);
+    }
+    ready.readiness
+}
+
+fn cannot_start_later() -> EngineError {
+    EngineError {
+        kind: ErrorKind::Exhausted,
+        message: "the children would all start at once, and the node has no room for that".to_owned(),
+        remedy: "fork fewer children".to_owned(),
     }
 }
 

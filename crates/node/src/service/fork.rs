@@ -24,6 +24,11 @@ const REMOTE_FORK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time added to `REMOTE_FORK_TIMEOUT` per child. An emulated Linux guest needs about a second to apply its new identity.
 const REMOTE_FORK_TIMEOUT_PER_CHILD: Duration = Duration::from_secs(1);
 
+/// In a fork of more children than this, those of a template that has nothing to do start at their first use.
+pub(super) const AT_ONCE_MAX: u64 = 8;
+/// Memory that a child needs if it starts at its first use: about its patch after one command.
+pub const UNSTARTED_BYTES: u64 = 256 << 10;
+
 /// The parameters of a fork.
 #[derive(Clone, Debug)]
 pub struct ForkSpec {
@@ -120,6 +125,21 @@ impl EncodedPatch {
 impl ForkSpec {
     fn needs_interface(&self) -> bool {
         self.network || self.settings.is_member()
+    }
+
+    /// Whether the children are like any others of their image, so that they can be forked before or after this request.
+    pub(super) fn is_plain(&self) -> bool {
+        let settings = &self.settings;
+        // A job keeps the processors busy, and uses each child at once.
+        let is_ordinary = settings.was.is_none() && !settings.purpose.is_task() && !settings.is_inspection();
+        is_ordinary && settings.terms.rate_limits.is_empty() && settings.terms.volumes.is_empty() && !settings.is_member()
+    }
+
+    /// Whether the children may start at their first use, if their template has nothing to do.
+    #[must_use]
+    pub fn may_start_later(&self) -> bool {
+        let has_input = self.network || !self.settings.ports.is_empty() || self.settings.awaits_variables;
+        self.count > AT_ONCE_MAX && self.is_plain() && !has_input && !self.from.makes_an_image()
     }
 }
 

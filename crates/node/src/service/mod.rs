@@ -61,7 +61,7 @@ use super::network::Network;
 use super::registry::{Counts, Registry};
 pub use api::rules::COUNT_MAX;
 pub use captures::{Capture, Interruption};
-pub use fork::{EncodedPatch, ForkFrom, ForkReport, ForkSpec, remote_fork_timeout};
+pub use fork::{EncodedPatch, ForkFrom, ForkReport, ForkSpec, UNSTARTED_BYTES, remote_fork_timeout};
 pub use images::{Building, HeldImage, HostImages, ImageView, Images};
 pub use machines::{Killed, MachineView, Machines};
 pub use memory::MemoryUse;

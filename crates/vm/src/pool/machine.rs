@@ -1,6 +1,7 @@
 //! Node-side handle of a machine in its worker process: its boot, and simple requests.
 
 use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -40,6 +41,8 @@ pub struct Jailed {
     pub(super) carried_bytes: u64,
     /// The last result of [`Jailed::measure`].
     pub(super) measured: Mutex<Option<(u64, Duration)>>,
+    /// A stream that the next [`Jailed::connect`] to its port returns.
+    kept_stream: Mutex<Option<(u32, UnixStream)>>,
 }
 
 /// Backing of a machine's memory.
@@ -101,6 +104,7 @@ impl Jailed {
             is_throttled: AtomicBool::new(false),
             carried_bytes: 0,
             measured: Mutex::default(),
+            kept_stream: Mutex::default(),
         }
     }
 
@@ -213,12 +217,21 @@ impl Jailed {
     ///
     /// # Errors
     /// If the socket cannot be created or sent to the worker.
-    pub fn connect(&self, port: u32) -> Result<std::os::unix::net::UnixStream, PoolError> {
+    pub fn connect(&self, port: u32) -> Result<UnixStream, PoolError> {
+        if let Some((_, stream)) = self.kept_stream.lock().take_if(|(kept_port, _)| *kept_port == port) {
+            return Ok(stream);
+        }
+
         let step = |source| PoolError::Step { step: "creating a socket", source };
-        let (ours, its) = std::os::unix::net::UnixStream::pair().map_err(step)?;
+        let (ours, its) = UnixStream::pair().map_err(step)?;
         its.set_nonblocking(true).map_err(step)?;
         self.worker.send(&ToWorker::Connect { port }, &[its.as_fd()])?;
         Ok(ours)
+    }
+
+    /// Keeps a stream for the next [`Self::connect`] to its port. The guest must treat it like a new one.
+    pub fn keep_stream(&self, port: u32, stream: UnixStream) {
+        *self.kept_stream.lock() = Some((port, stream));
     }
 
     /// Gives a child the volumes of its image, before its guest runs.
