@@ -23,9 +23,16 @@ pub(crate) struct HugePages {
     children: AtomicU64,
 }
 
+/// The parts of a file that are moved. A huge page has no holes, so moving a part with holes takes more memory.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Parts {
+    WithoutHoles,
+    HalfFull,
+}
+
 impl HugePages {
     /// Counts a child. When enough have come, it moves the file in the background. `stored_bytes` is the file's memory.
-    pub(crate) fn note_child(&self, file: &File, stored_bytes: u64) {
+    pub(crate) fn note_child(&self, file: &File, stored_bytes: u64, parts: Parts) {
         let children = self.children.fetch_add(1, Ordering::Relaxed) + 1;
         if children != CHILDREN_MIN.max(stored_bytes / BYTES_PER_CHILD) {
             return;
@@ -33,7 +40,7 @@ impl HugePages {
 
         let started = file.try_clone().and_then(|file| {
             std::thread::Builder::new().name("huge-pages".into()).spawn(move || {
-                if let Err(error) = collapse(&file) {
+                if let Err(error) = collapse(&file, parts) {
                     tracing::debug!(%error, "cannot move a file of children's memory into huge pages");
                 }
             })
@@ -44,22 +51,26 @@ impl HugePages {
     }
 }
 
-/// Moves the parts of a file that have no holes, so that it takes no more memory. Fails if the host has no huge page to spare.
-fn collapse(file: &File) -> io::Result<()> {
-    let ranges = whole_huge_pages(file)?;
+/// Moves parts of a file. Fails if the host has no huge page to spare.
+fn collapse(file: &File, parts: Parts) -> io::Result<()> {
+    let ranges = places_for_huge_pages(file, parts)?;
     let Some(last) = ranges.last() else { return Ok(()) };
 
     Slot::collapse_file(file.as_fd(), last.end, &ranges)
 }
 
-/// Returns the places in a file that can become huge pages.
-fn whole_huge_pages(file: &File) -> io::Result<Vec<Range<u64>>> {
+fn places_for_huge_pages(file: &File, parts: Parts) -> io::Result<Vec<Range<u64>>> {
+    let data_min = match parts {
+        Parts::WithoutHoles => HUGE_PAGE_SIZE,
+        Parts::HalfFull => HUGE_PAGE_SIZE / 2,
+    };
     let mut ranges = Vec::new();
     let mut from = 0;
 
     while let Some(data) = memfd::next_data(file, from)? {
-        let pages = data.start.div_ceil(HUGE_PAGE_SIZE)..data.end / HUGE_PAGE_SIZE;
-        ranges.extend(pages.map(|page| page * HUGE_PAGE_SIZE..(page + 1) * HUGE_PAGE_SIZE));
+        let starts = (data.start / HUGE_PAGE_SIZE..data.end.div_ceil(HUGE_PAGE_SIZE)).map(|page| page * HUGE_PAGE_SIZE);
+        let places = starts.map(|start| start..start + HUGE_PAGE_SIZE);
+        ranges.extend(places.filter(|place| place.end.min(data.end) - place.start.max(data.start) >= data_min));
         from = data.end;
     }
     Ok(ranges)
@@ -83,8 +94,9 @@ mod tests {
         memfd::seal(&file).unwrap();
         let stored_bytes = memfd::stored_bytes(&file).unwrap();
 
-        assert_eq!(whole_huge_pages(&file).unwrap(), [2 << 20..4 << 20, 8 << 20..10 << 20]);
-        if let Err(error) = collapse(&file) {
+        let starts = |parts| Vec::from_iter(places_for_huge_pages(&file, parts).unwrap().iter().map(|place| place.start >> 20));
+        assert_eq!([starts(Parts::WithoutHoles), starts(Parts::HalfFull)], [vec![2, 8], vec![0, 2, 4, 6, 8]]);
+        if let Err(error) = collapse(&file, Parts::WithoutHoles) {
             println!("SKIPPED: huge pages: {error}");
         }
 

@@ -13,7 +13,7 @@ use types::{Digest, EXTENT_LEN, EXTENT_SIZE, ExtentIndex, HashPage};
 
 use super::hashing::hash_extents;
 use crate::host_image::{Pages, Presence};
-use crate::huge_pages::HugePages;
+use crate::huge_pages::{HugePages, Parts};
 use crate::memfd;
 
 /// A memfd as large as its region. The region's extent map says which extents are read from this layer.
@@ -98,7 +98,7 @@ impl Layer {
     /// Counts a child that maps the layer, so that a much used one gets [huge pages](crate::huge_pages).
     pub(crate) fn note_child(&self) {
         if self.is_whole() {
-            self.huge_pages.note_child(&self.memfd, self.size_bytes());
+            self.huge_pages.note_child(&self.memfd, self.size_bytes(), Parts::WithoutHoles);
         }
     }
 

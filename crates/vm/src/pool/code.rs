@@ -25,7 +25,7 @@ use super::worker::Worker;
 use super::{Inner, PoolError, Settings, code_file, spawn};
 use crate::class::Devices;
 use crate::cpu::Backend;
-use crate::huge_pages::HugePages;
+use crate::huge_pages::{HugePages, Parts};
 use crate::image::Image;
 use crate::memfd;
 use crate::worker::protocol::ToWorker;
@@ -259,7 +259,7 @@ fn has_shared_code(inner: &Inner, image: &Image) -> bool {
 /// Sends the shared code of `image` to a shell that is about to map the image.
 pub(super) fn send_code(inner: &Inner, worker: &Worker, image: &Image) -> Result<(), PoolError> {
     let Some(code) = inner.code.state.lock().use_code(image) else { return Ok(()) };
-    code.huge_pages.note_child(&code.file, code.bytes);
+    code.huge_pages.note_child(&code.file, code.bytes, Parts::HalfFull);
     *worker.code_users.lock() = Some(Arc::clone(&code.blocks.users));
     worker.send(&ToWorker::SharedCode, &[code.file.as_fd()])
 }

@@ -18,7 +18,8 @@ use types::HostAddress;
 /// Host address range from which slots are allocated. It lies between the executable and the mmap area, below any address that
 /// the kernel chooses for a mapping.
 pub(crate) const ARENA: Range<usize> = 0x2000_0000_0000..0x5000_0000_0000;
-/// Gap after each range, so that an overrun faults instead of reaching another machine's memory.
+/// Gap after each range, so that an overrun faults instead of reaching another machine's memory. It is the size of a huge
+/// page, and ranges are aligned to it.
 const GUARD: usize = 2 << 20;
 
 static FREE: Mutex<Arena> = Mutex::new(Arena { fresh: ARENA.start, returned: Vec::new() });
@@ -66,7 +67,7 @@ impl Slot {
             None => {
                 let start = arena.fresh;
                 let end = start.checked_add(len).filter(|end| *end <= ARENA.end).ok_or(io::ErrorKind::OutOfMemory)?;
-                arena.fresh = end + GUARD;
+                arena.fresh = end.next_multiple_of(GUARD) + GUARD;
                 start..end
             }
         };
@@ -226,6 +227,12 @@ fn usize_of(bytes: u64) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ranges_are_aligned_for_huge_pages_whatever_their_sizes() {
+        let slots = [4096, 3 << 20, 4 << 20].map(|len| Slot::reserve(len).unwrap());
+        assert_eq!(slots.each_ref().map(|slot| slot.start().0 % (2 << 20)), [0; 3]);
+    }
 
     #[test]
     fn range_with_a_foreign_mapping_is_left_alone_and_not_reused() {
