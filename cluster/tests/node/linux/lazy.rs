@@ -167,19 +167,21 @@ fn real_branch_to_a_node_with_the_template_sends_only_changed_pages() {
     let fork_parent = || only_child(&node.json(&["fork", BASE.name, "--on", "node-0"]));
 
     // A small branch comes with its request, once both nodes have all of the template in memory and the log says so.
+    let mut sent = None;
     in_time("a branch is sent as a patch", || {
         let parent = fork_parent();
-        let child = only_child(&node.json(&["branch", &parent, "--on", "node-1"]));
-        let is_patch = node.json(&["show", &child])["machine"]["image_digest"].is_null();
-        node.json(&["kill", &parent, &child]);
-        is_patch
+        sh(node, &parent, "echo memory >/dev/shm/token; echo disk >/root/token; sync");
+        let branched = node.json(&["branch", &parent, "--on", "node-1"]);
+        let child = only_child(&branched);
+        if node.json(&["show", &child])["machine"]["image_digest"].is_null() {
+            sent = Some((format!("/v1/images/{}", branched["image"]["digest"].as_str().unwrap()), child));
+        } else {
+            node.json(&["kill", &parent, &child]);
+        }
+        sent.is_some()
     });
 
-    let small = fork_parent();
-    sh(node, &small, "echo memory >/dev/shm/token; echo disk >/root/token; sync");
-    let branched = node.json(&["branch", &small, "--on", "node-1"]);
-    let patched = only_child(&branched);
-    let path = format!("/v1/images/{}", branched["image"]["digest"].as_str().unwrap());
+    let (path, patched) = sent.unwrap();
     for holder in [node, cluster.node(1)] {
         let image = holder.http("GET", &path, b"").json();
         assert!(image["id"].is_string() && image["digest"].is_null(), "{image}");

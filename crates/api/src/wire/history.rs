@@ -116,6 +116,8 @@ pub enum ForkPurpose {
     Branch(Arc<Inheritance>),
     /// The child exists only so that its files can be read. It gets no identity, and its processes are stopped.
     Inspection,
+    /// The children must start at their first use, because the cluster has no room to run them all at once.
+    Unstarted,
 }
 
 /// History of a machine.

@@ -98,7 +98,7 @@ impl Forks {
         attempts: Attempts,
     ) -> Result<ControlFlow<ForkAnswer, Stage>, OperationError> {
         let loads = match (self.local.member(), stage) {
-            (Ok(member), Stage::Shortcut(_) | Stage::Placement(_)) => member.loads().await,
+            (Ok(member), Stage::Shortcut(_) | Stage::Placement(_) | Stage::AtOnce(_)) => member.loads().await,
             _ => Arc::new([(self.local.id(), self.local.service().machines().load())].into()),
         };
         let cluster = match self.local.member().ok() {
@@ -134,6 +134,10 @@ impl Forks {
                 }
             },
             Route::Placed(placement) => Break(self.start_placed(caller, request, *placement, attempts.latest).await?),
+            Route::Unstarted { image, parts } => match Box::pin(self.fork_unstarted(caller, parts)).await {
+                Some(results) => Break(merge(&self.local.member()?.consensus.stale(), results, None, attempts.latest)?),
+                None => Continue(Stage::AtOnce(image)),
+            },
             Route::Member { image, node, state } => {
                 match self.open_and_start(caller, &state, node, &image, request.clone()).await {
                     Err(error) if attempts.has_time_left() && is_not_loaded(&error, &state, &image) => {
@@ -169,7 +173,7 @@ impl Forks {
         }
 
         let image = match stage {
-            Stage::Shortcut(image) | Stage::Placement(image) => image,
+            Stage::Shortcut(image) | Stage::Placement(image) | Stage::AtOnce(image) => image,
             // Other nodes may have the template.
             Stage::NoQuorum(cause) if let OperationError::Node(NodeError::UnknownTemplate { name }) = &error => {
                 return Err(OperationError::Elsewhere(Box::new(cause.of(format!("template {name}")))));
@@ -197,9 +201,7 @@ impl Forks {
         mut placement: Placement,
         began: Instant,
     ) -> Result<ForkAnswer, OperationError> {
-        let image = placement.image.clone();
-        let mut unplaced = placement.unplaced.take();
-        let overflow = std::mem::take(&mut placement.overflow);
+        let (image, unplaced) = (placement.image.clone(), placement.unplaced.take());
         let search = RoomSearch::begin(self.local.member()?, ROOM_TIMEOUT);
         let mut results = self.start_parts(caller, placement).await?;
         let mut failed_nodes = Vec::new();
@@ -222,15 +224,27 @@ impl Forks {
             results.retain(|part| !is_unstarted(part));
             results.extend(more);
         }
-
-        if results.iter().all(|(_, _, result)| result.is_ok()) {
-            let more = Box::pin(self.start_each(caller, overflow)).await;
-            if more.iter().any(|(_, _, result)| result.is_ok()) {
-                results.extend(more);
-                unplaced = None;
-            }
-        }
         merge(&self.local.member()?.consensus.stale(), results, unplaced, began)
+    }
+
+    /// Forks children that start at their first use. Returns `None` if all nodes have refused that. If only some have, another
+    /// is offered their shares.
+    async fn fork_unstarted(&self, caller: &Caller, parts: Vec<(NodeId, ForkRequest)>) -> Option<Vec<Part>> {
+        let is_refused = |(_, _, result): &Part| {
+            result.as_ref().is_err_and(|error| error.is_one_of(&NOT_STARTED) || error.is_one_of(&[ErrorCode::Exhausted]))
+        };
+        let mut results = self.start_each(caller, parts.clone()).await;
+        if results.iter().all(is_refused) {
+            return None;
+        }
+
+        let accepted = parts.into_iter().zip(&results).find(|(_, (_, _, result))| result.is_ok());
+        let count = results.iter().filter(|part| is_refused(part)).map(|(_, count, _)| count).sum();
+        if let Some(((node, part), _)) = accepted.filter(|_| count > 0) {
+            results.retain(|part| !is_refused(part));
+            results.push((node, count, self.start_part(caller, node, ForkRequest { count, ..part }).await));
+        }
+        Some(results)
     }
 
     /// Tells the nodes that lack the image to open it, then starts all shares concurrently.

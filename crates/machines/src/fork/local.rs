@@ -7,6 +7,7 @@ use api::Caller;
 use api::wire::{ForkAnswer, ForkPurpose, ForkRequest, ForkSource, Purpose, RemoteSource};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use control::place::Headroom;
 use control::state::{ImageKey, Resources};
 use futures_util::future::BoxFuture;
 use membership::capacity::{Priority, ROOM_TIMEOUT, Room, RoomRequest};
@@ -150,27 +151,40 @@ impl Forks {
             return self.start_in_room(spec, &|each| room_for_successor(each.memory_bytes)).await;
         }
 
-        let count = spec.count;
-        let request_for = |each| RoomRequest { count, each, priority: Priority::Normal, timeout: ROOM_TIMEOUT };
-        // A memory limit is reserved even while its machine has no worker.
-        let fallback = (spec.may_start_later() && spec.limit_bytes.is_none()).then(|| spec.clone());
-
-        match (self.start_in_room(spec, &request_for).await, fallback) {
-            (Err(error), Some(spec)) if is_out_of_capacity(error.code()) => Box::pin(self.start_later(spec, error)).await,
-            (started, _) => started,
+        if spec.settings.must_start_later {
+            return Box::pin(self.start_later(spec)).await;
         }
+        // This comes first, because making room for all children would wait for tasks, or page other machines out.
+        if spec.may_need_little_room() && !self.has_room_now(&spec) {
+            match Box::pin(self.start_later(spec.clone())).await {
+                Err(error) if is_out_of_capacity(error.code()) => {}
+                forked => return forked,
+            }
+        }
+
+        let count = spec.count;
+        self.start_in_room(spec, &|each| RoomRequest { count, each, priority: Priority::Normal, timeout: ROOM_TIMEOUT }).await
     }
 
-    /// Forks children that start at their first use, and so need little room. If that is not possible, returns the `refusal` of
-    /// their ordinary fork.
-    async fn start_later(&self, mut spec: ForkSpec, refusal: OperationError) -> Result<ForkAnswer, OperationError> {
+    /// Whether all children of a fork could start at once, in memory that is free now.
+    fn has_room_now(&self, spec: &ForkSpec) -> bool {
+        let service = self.local.service();
+        let needed = service.claim_of(spec).times(spec.count);
+
+        if let Ok(member) = self.local.member() {
+            return Headroom::of_nodes(&member.consensus.stale()).get(&member.node()).is_some_and(|room| needed.fits(room.now));
+        }
+        let usage = service.machines().memory_use();
+        usage.limit_bytes.is_none_or(|limit| usage.used_bytes.saturating_add(needed.memory_bytes) <= limit)
+    }
+
+    /// Forks children that start at their first use, and so need little room. Fails for lack of capacity if they cannot wait.
+    async fn start_later(&self, mut spec: ForkSpec) -> Result<ForkAnswer, OperationError> {
         let each = Resources { memory_bytes: UNSTARTED_BYTES, cpu_millis: 0, machines: 1 };
         let request = RoomRequest { count: spec.count, each, priority: Priority::Normal, timeout: Duration::ZERO };
         spec.settings.must_start_later = true;
 
-        self.start_in_room(spec, &|_| request)
-            .await
-            .map_err(|error| if is_out_of_capacity(error.code()) { refusal } else { error })
+        self.start_in_room(spec, &|_| request).await
     }
 
     /// Starts the machines of a group, each by a fork of one child with a known ID, and returns the ID of each one's image. They
@@ -324,6 +338,7 @@ pub(crate) fn spec_of(request: ForkRequest) -> Result<ForkSpec, NodeError> {
     match request.purpose {
         Some(ForkPurpose::Branch(inheritance)) => settings.inheritance = Some(inheritance),
         Some(ForkPurpose::Inspection) => settings.purpose = Purpose::Inspection,
+        Some(ForkPurpose::Unstarted) => settings.must_start_later = true,
         None => {}
     }
 

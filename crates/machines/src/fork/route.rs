@@ -14,6 +14,9 @@
 //!       ├─ one child, and the chosen node has the whole image ──────────────────────────▶ Holder
 //!       ▼                                                                                   │ not started
 //!  Placement* ◀─────────────────────────────────────────────────────────────────────────────┘
+//!       ├─ not all children fit, but they may start at their first use ─────────────────▶ Unstarted
+//!       ▼                                                                                   │ not started
+//!  AtOnce* ◀────────────────────────────────────────────────────────────────────────────────┘
 //!       └───────────────────────────────────────────────────────────────────────────────▶ Placed
 //! ```
 //!
@@ -27,7 +30,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use api::Caller;
-use api::wire::{Failure, ForkRequest, ForkSource, RemoteSource};
+use api::wire::{Failure, ForkPurpose, ForkRequest, ForkSource, RemoteSource};
 use control::command::Refusal;
 use control::place::{Loads, Plan, Verdict};
 use control::state::{Holder, ImageKey, Life, Node, State};
@@ -66,6 +69,8 @@ pub(crate) enum Stage {
     Shortcut(ImageKey),
     /// Split the children among nodes: no single holder was chosen, or the chosen holder started nothing.
     Placement(ImageKey),
+    /// Like `Placement`, for children that have turned out not to wait for their first use.
+    AtOnce(ImageKey),
     /// The cluster's state cannot be read for lack of a quorum, so only images on this node can be forked. It has the error of the read.
     NoQuorum(Box<api::wire::ErrorBody>),
 }
@@ -78,7 +83,7 @@ impl Stage {
             Self::Named { node, .. } => !matches!(request.from, ForkSource::Machine(_)) || check_open(replica, *node).is_err(),
             // The replica may lack a node that has just joined.
             Self::New => request.on.as_deref().is_some_and(|on| is_unknown_name(replica, on)),
-            Self::Lookup | Self::Placement(_) => true,
+            Self::Lookup | Self::Placement(_) | Self::AtOnce(_) => true,
             Self::Resolved(..) | Self::Shortcut(_) | Self::NoQuorum(_) => false,
         }
     }
@@ -98,6 +103,9 @@ pub(crate) enum Route {
     Holder { image: ImageKey, node: NodeId, part: Box<ForkRequest> },
     /// Split the children among nodes.
     Placed(Box<Placement>),
+    /// Send `parts` to nodes that have the whole image. Each forks its children only if they can wait for their first use, which
+    /// only a node can find out.
+    Unstarted { image: ImageKey, parts: Vec<(NodeId, ForkRequest)> },
     /// Fork one of the cluster's images on the named member, which may be this node.
     Member { image: ImageKey, node: NodeId, state: Arc<State> },
     /// Let the named member read an image from this node, and fork the image on that member.
@@ -115,9 +123,6 @@ pub(crate) struct Placement {
     pub(crate) parts: Vec<(NodeId, ForkRequest)>,
     /// The failure to report for children that no node has room for.
     pub(crate) unplaced: Option<Failure>,
-    /// Requests that share those children among the same nodes. They fit after all if they start at their first use, which only
-    /// a node can find out.
-    pub(crate) overflow: Vec<(NodeId, ForkRequest)>,
 }
 
 /// Returns the next action for a request whose limits have been checked, or the reason to refuse it.
@@ -166,7 +171,13 @@ pub(crate) fn route(facts: Facts<'_>, request: &ForkRequest) -> Result<Route, Op
             }
             None => Route::Next(Stage::Placement(image.clone())),
         },
-        Stage::Placement(image) => Route::Placed(Box::new(place(&state, loads, image, request)?)),
+        Stage::Placement(image) => {
+            let placed = place(&state, loads, image, request);
+            let has_room = placed.as_ref().is_ok_and(|placement| placement.unplaced.is_none());
+            let parts = if has_room { Vec::new() } else { unstarted_parts(&state, image, request) };
+            if parts.is_empty() { Route::Placed(Box::new(placed?)) } else { Route::Unstarted { image: image.clone(), parts } }
+        }
+        Stage::AtOnce(image) => Route::Placed(Box::new(place(&state, loads, image, request)?)),
         Stage::NoQuorum(_) => Route::Here,
     })
 }
@@ -263,28 +274,35 @@ fn place(state: &State, loads: &Loads, image: &ImageKey, request: &ForkRequest) 
         let sources = plan.opens.iter().find(|(id, _)| *id == node).map(|(_, sources)| sources.as_slice());
         (node, part(state, sources, image, node, ForkRequest { count, ..request.clone() }))
     });
-    let parts: Vec<_> = parts.collect();
-    let may_start_later = || request.env.is_empty() && spec_of(request.clone()).is_ok_and(|spec| spec.may_start_later());
-    let overflow =
-        if plan.left > 0 && request.limit_bytes.is_none() && may_start_later() { share(plan.left, &parts) } else { Vec::new() };
+    let parts = parts.collect();
     let unplaced = (plan.left > 0)
         .then(|| OperationError::from(no_place(state, &plan, request.count)).of(format!("{} nowhere", plan.left)));
-    Ok(Placement { image: image.clone(), opens: plan.opens, parts, unplaced, overflow })
+    Ok(Placement { image: image.clone(), opens: plan.opens, parts, unplaced })
 }
 
-/// Returns further requests like `parts`, for `count` children together. Each part gets a share in proportion to its own size.
-fn share(count: u64, parts: &[(NodeId, ForkRequest)]) -> Vec<(NodeId, ForkRequest)> {
-    let mut left = count;
-    let mut weight: u64 = parts.iter().map(|(_, part)| part.count).sum();
-    let mut shares = Vec::new();
-
-    for (node, part) in parts {
-        let count = left * part.count / weight;
-        left -= count;
-        weight -= part.count;
-        shares.extend((count > 0).then(|| (*node, ForkRequest { count, ..part.clone() })));
+/// Shares children that may start at their first use among the nodes that have the whole image, by the nodes' memory. The result is
+/// empty for other children.
+fn unstarted_parts(state: &State, image: &ImageKey, request: &ForkRequest) -> Vec<(NodeId, ForkRequest)> {
+    let is_plain = request.purpose.is_none() && request.env.is_empty();
+    if !is_plain || !spec_of(request.clone()).is_ok_and(|spec| spec.may_need_little_room()) {
+        return Vec::new();
     }
-    shares
+
+    let holders = state.nodes.iter().filter(|(id, _)| is_ready_on(state, image, request, **id));
+    let weights: Vec<_> = holders.map(|(id, node)| (*id, (node.facts.capacity.memory_bytes >> 20).max(1))).collect();
+    let mut weight_left: u64 = weights.iter().map(|(_, weight)| weight).sum();
+    let mut left = request.count;
+
+    let mut parts = Vec::new();
+    for (node, weight) in weights {
+        let count = left * weight / weight_left;
+        left -= count;
+        weight_left -= weight;
+
+        let share = ForkRequest { count, purpose: Some(ForkPurpose::Unstarted), ..request.clone() };
+        parts.extend((count > 0).then(|| (node, part(state, None, image, node, share))));
+    }
+    parts
 }
 
 /// Builds the request for one node's part of a fork. `sources` is given if the node is only now told to open the image, and

@@ -187,12 +187,13 @@ impl Machines {
         for id in ids {
             let times = ForkTimes { first: after, shell: after, ..ForkTimes::default() };
             self.register_child(Forked { id: *id, times }, image, spec, claim_bytes);
+            if spec.limit_bytes.is_none() {
+                self.accounts().add_unstarted(*id, claim_bytes, image.facts.class.vcpu_count());
+            }
+
             let hostname = identity::hostname(*id);
             self.registry.ready(*id, Readiness { after, link: None, was_gated: true, hostname, steps: Vec::new() });
         }
-
-        // This releases their claims, before the next fork is placed.
-        self.measure();
         true
     }
 

@@ -136,10 +136,17 @@ impl ForkSpec {
     }
 
     /// Whether the children may start at their first use, if their template has nothing to do.
-    #[must_use]
-    pub fn may_start_later(&self) -> bool {
+    pub(super) fn may_start_later(&self) -> bool {
         let has_input = self.network || !self.settings.ports.is_empty() || self.settings.awaits_variables;
-        self.count > AT_ONCE_MAX && self.is_plain() && !has_input && !self.from.makes_an_image()
+        let is_large = self.count > AT_ONCE_MAX || self.settings.must_start_later;
+        is_large && self.is_plain() && !has_input && !self.from.makes_an_image()
+    }
+
+    /// Whether the children may start at their first use, and then need only [`UNSTARTED_BYTES`]. A memory limit is reserved even
+    /// while its machine has no worker.
+    #[must_use]
+    pub fn may_need_little_room(&self) -> bool {
+        self.may_start_later() && self.limit_bytes.is_none()
     }
 }
 

@@ -112,6 +112,19 @@ impl Accounts {
         }
     }
 
+    /// Counts a new machine that has no worker and no memory limit, so that its claim does not hold up other forks until the next
+    /// measurement.
+    pub(super) fn add_unstarted(&mut self, id: MachineId, claim_bytes: u64, vcpus: u8) {
+        // A measurement may have counted it already.
+        let was_parked = self.machines.get(&id).is_some_and(|machine| machine.unused_claim_bytes > 0);
+        self.remove(id);
+        self.add(
+            id,
+            Measured { bytes: 0, claim_bytes: 0, unused_claim_bytes: claim_bytes, is_task: false, is_pageable: false },
+        );
+        self.parked_vcpus += if was_parked { 0 } else { u64::from(vcpus) };
+    }
+
     /// Stops counting a machine that has ended.
     pub(super) fn remove(&mut self, id: MachineId) {
         let Some(machine) = self.machines.remove(&id) else { return };
@@ -355,10 +368,11 @@ impl Machines {
             pageable.clear();
         }
         self.measure_images();
+
+        // Under the lock, so that children that have just been added do not count as awake.
+        let mut accounts = self.accounts();
         let mut parked = self.engine.parked();
         let parked_vcpus = self.registry.retain_unlimited(&mut parked);
-
-        let mut accounts = self.accounts();
         accounts.machines.clear();
         accounts.unused_claim_bytes = 0;
         accounts.parked_vcpus = parked_vcpus;

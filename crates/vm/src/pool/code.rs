@@ -185,7 +185,7 @@ impl State {
     fn limit_bytes(&mut self, bytes_max: u64) {
         let mut total = 0;
         for entry in self.entries.iter_mut().rev() {
-            let bytes = entry.code.as_ref().map_or(0, |code| code.bytes);
+            let bytes = entry.code.as_ref().map_or(0, |code| memfd::stored_bytes(&code.file).unwrap_or(code.bytes));
             if total > 0 && total + bytes > bytes_max {
                 entry.code = None;
             } else {

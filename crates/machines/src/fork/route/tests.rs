@@ -94,6 +94,7 @@ fn follow(
         stage = match next {
             Route::Next(stage) => stage,
             Route::Resolve(address) => Stage::Resolved(address.clone(), vec![address.literal().unwrap()]),
+            Route::Unstarted { image, .. } => Stage::AtOnce(image),
             last => return Ok((last, reads)),
         };
     }
@@ -102,7 +103,7 @@ fn follow(
 fn describe(route: &Route) -> String {
     let number = |node: &NodeId| (1..=3).find(|number| id(*number) == *node).unwrap();
     match route {
-        Route::Next(_) | Route::Resolve(_) => unreachable!("`follow` does not stop at these routes"),
+        Route::Next(_) | Route::Resolve(_) | Route::Unstarted { .. } => unreachable!("`follow` does not stop at these routes"),
         Route::Here => "here".to_owned(),
         Route::Leased(_) => "leased".to_owned(),
         Route::Holder { node, .. } => format!("holder {}", number(node)),
@@ -216,6 +217,28 @@ fn local_routes_release_the_state() {
             Facts { caller: &caller, cluster: Some((id(1), Arc::clone(&state))), loads: &Loads::new(), stage: &Stage::New };
         let _route = route(facts, &request).unwrap();
         assert_eq!(Arc::strong_count(&state), 1);
+    }
+}
+
+#[test]
+fn children_that_do_not_fit_are_offered_to_the_holders_if_they_may_wait() {
+    let state = with(cluster(&[1, 3]), 3, |node| node.facts.capacity.memory_bytes *= 2);
+    let shares = |request: ForkRequest| {
+        let cluster = Some((id(1), Arc::new(state.clone())));
+        let facts = Facts { caller: &admin(), cluster, loads: &Loads::new(), stage: &Stage::Placement(key()) };
+        match route(facts, &request).unwrap() {
+            Route::Unstarted { parts, .. } => parts.into_iter().map(|(node, part)| (node, part.count)).collect(),
+            _ => Vec::new(),
+        }
+    };
+
+    assert_eq!(shares(template("python", 100)), [(id(1), 33), (id(3), 67)]);
+    for request in [
+        template("python", 3 * ROOM),
+        ForkRequest { limit_bytes: Some(1 << 20), ..template("python", 100) },
+        ForkRequest { env: [("A".to_owned(), "b".to_owned().into())].into(), ..template("python", 100) },
+    ] {
+        assert_eq!(shares(request), []);
     }
 }
 
