@@ -17,6 +17,7 @@ use crate::disk::protocol::{CACHED, FAILED, HEADER_LEN, OK, Operation, Request};
 use crate::disk::{Base, Cache, Disk, DiskError, Drives, Settings, Space, Volume};
 use crate::image::changes::Changes;
 use crate::image::patch::Patch;
+use crate::image::usual_writes::UsualWrites;
 use crate::image::{Image, ImageRegion, SentPatch, check_map};
 use crate::state::MachineState;
 use crate::worker::protocol::{self, FromWorker, FromZygote, ToWorker};
@@ -141,7 +142,8 @@ pub fn sent_patch_seed(state: &[u8]) -> Vec<u8> {
     for page in 0..3 {
         pages.write_all_at(b"changed", page * PAGE_SIZE + 60).expect("room for three pages");
     }
-    let patch = Patch::between(&zeroed_ram(), &[changes], &pages, |_| Ok(())).expect("the pages can be read");
+    let patch =
+        Patch::between(&zeroed_ram(), &UsualWrites::default(), &[changes], &pages, |_| Ok(())).expect("the pages can be read");
     SentPatch::sample(state, patch)
 }
 

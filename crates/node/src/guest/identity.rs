@@ -110,10 +110,7 @@ impl Identified {
     /// # Errors
     /// As for [`assign`].
     pub fn new(connect: Reconnect<'_>, id: MachineId, link: Option<Link>, warms_up: bool) -> Result<Option<Self>, AgentError> {
-        let began = Instant::now();
-        let open =
-            || BlockingClient::handshake(connect().ok_or(AgentError::Gone)?, SPARE_TIMEOUT.saturating_sub(began.elapsed()));
-        let mut client = open()?;
+        let mut client = BlockingClient::handshake(connect().ok_or(AgentError::Gone)?, SPARE_TIMEOUT)?;
         if client.phase() != Phase::Gated || !client.capabilities()?.streaming {
             return Ok(None);
         }
@@ -122,7 +119,7 @@ impl Identified {
         if warms_up {
             // The first run copies the pages that a command writes, and the second those that the guest's allocators then move on to.
             for _ in 0..2 {
-                warm_up(open()?)?;
+                warm_up(&mut client)?;
             }
             // By the time of this response, the agent has cleaned up after the commands.
             client.capabilities()?;
@@ -162,8 +159,8 @@ impl Identified {
     }
 }
 
-/// Runs a trivial command on a connection of its own, as a client does.
-fn warm_up(mut client: BlockingClient) -> Result<(), AgentError> {
+/// Runs a trivial command on the connection that the first real one will use.
+fn warm_up(client: &mut BlockingClient) -> Result<(), AgentError> {
     let arguments = ["/bin/sh", "-c", "echo"].map(str::to_owned).to_vec();
     client.send_all(&[ToAgent::Exec(Exec { arguments, ..Exec::default() })])?;
     loop {

@@ -30,6 +30,8 @@ const STEADY_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_secs(20);
 /// Maximum private memory of a spare child in bytes. It runs code of the image outside the node's memory limit.
 const PRIVATE_BYTES_MAX: u64 = 32 << 20;
+/// Number of warmed-up children from which the workers of an image learn which pages to copy in advance.
+const SAMPLES: u32 = 2;
 
 /// A suspended child with its identity.
 pub(super) struct Spare {
@@ -71,6 +73,8 @@ struct Entry {
     preparing: Option<Arc<Jailed>>,
     /// Time of the last failed preparation. The first fork after [`RETRY_DELAY`] clears it.
     failed: Option<Instant>,
+    /// Number of its children whose writes have been sampled.
+    samples: u32,
 }
 
 impl Entry {
@@ -140,6 +144,7 @@ impl Spares {
                 ready: Vec::new(),
                 preparing: None,
                 failed: None,
+                samples: 0,
             }
         });
         // With more images in use than there are entries, replacing one would waste a child on every fork.
@@ -253,10 +258,13 @@ impl Spares {
         let forked = pool.fork(&open, &[id], ForkOptions { limit_bytes: request.limit_bytes, ..ForkOptions::default() }).pop();
         drop(open);
         let jailed = Arc::new(forked.expect("fork returns one result per ID").map_err(|error| error.to_string())?.0);
-        match self.table.lock().entry(request).filter(|entry| entry.image.ptr_eq(image)) {
-            Some(entry) => entry.preparing = Some(Arc::clone(&jailed)),
-            None => return Ok(None),
-        }
+
+        let mut table = self.table.lock();
+        let Some(entry) = table.entry(request).filter(|entry| entry.image.ptr_eq(image)) else { return Ok(None) };
+        let is_sample = warms_up && entry.samples < SAMPLES;
+        entry.samples += u32::from(is_sample);
+        entry.preparing = Some(Arc::clone(&jailed));
+        drop(table);
 
         // The child gets its rules when it is taken.
         let connect = |network: &Arc<GuestNetwork>| links::plug(&jailed, network.connect(Some(&Rules::deny_all()), None)?);
@@ -266,6 +274,9 @@ impl Spares {
         let identified =
             Identified::new(&|| jailed.connect(PORT).ok(), id, link, warms_up).map_err(|error| error.to_string())?;
         let identified = identified.ok_or("the guest's agent is too old")?;
+        if is_sample {
+            jailed.sample_writes().map_err(|error| error.to_string())?;
+        }
         jailed.suspend().map_err(|error| error.to_string())?;
 
         // Hooks that use the network must run under the rules of their fork.

@@ -26,6 +26,7 @@ use assembly::{Assembly, Incomplete};
 use checked::Checked;
 use dependent::{Dependent, Dependents};
 use patched::Patched;
+use usual_writes::UsualWrites;
 use wire::WireImage;
 
 pub(crate) mod assembly;
@@ -50,6 +51,7 @@ mod resident;
 pub mod save;
 pub(crate) mod sent_patch;
 pub(crate) mod unchanged;
+pub(crate) mod usual_writes;
 mod volumes;
 pub mod wire;
 
@@ -107,6 +109,7 @@ pub struct Image {
     patched: Option<Patched>,
     /// The file that keeps the translated code of its children.
     pub(crate) code_path: OnceLock<PathBuf>,
+    pub(crate) usual_writes: UsualWrites,
     dependents: Dependents,
 }
 
@@ -178,6 +181,7 @@ impl Image {
             assembly: None,
             patched: None,
             code_path: OnceLock::new(),
+            usual_writes: UsualWrites::default(),
             dependents: Dependents::default(),
         }
     }

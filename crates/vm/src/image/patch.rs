@@ -20,6 +20,7 @@ use types::{EXTENT_LEN, EXTENT_PAGES, GuestAddress, PAGE_SIZE, RegionKind};
 use super::ImageRegion;
 use super::changes::Changes;
 use super::loose::PAGE_LEN;
+use super::usual_writes::UsualWrites;
 use crate::memfd;
 use crate::page_set::{PageSet, bit_runs};
 use crate::sys::guest_memory::GuestMemory;
@@ -50,15 +51,16 @@ pub(crate) struct ChangedPage<'a> {
 
 impl Patch {
     /// Compares written pages with the regions of an image. `pages` has them one after another, in ascending order. `on_change` is
-    /// called for each that differs.
+    /// called for each that differs, and the image's `usual_writes` learn of them.
     pub(crate) fn between(
         regions: &[ImageRegion],
+        usual_writes: &UsualWrites,
         changes: &[Changes],
         pages: &File,
         mut on_change: impl FnMut(ChangedPage<'_>) -> io::Result<()>,
     ) -> io::Result<Self> {
         let mut records = Vec::new();
-        let mut page_count = 0;
+        let mut addresses = Vec::new();
         let mut old = vec![0; EXTENT_LEN];
         let mut new = vec![0; EXTENT_LEN];
         let mut offset = 0;
@@ -74,12 +76,16 @@ impl Patch {
 
                 let versions = old.as_chunks::<PAGE_LEN>().0.iter().zip(new.as_chunks::<PAGE_LEN>().0);
                 for (page, (old, new)) in run.zip(versions).filter(|(_, (old, new))| old != new) {
-                    append_record(&mut records, GuestAddress(start.0 + page * PAGE_SIZE), old, new);
-                    page_count += 1;
+                    let address = start.0 + page * PAGE_SIZE;
+                    append_record(&mut records, GuestAddress(address), old, new);
+                    addresses.push(address);
                     on_change(ChangedPage { region: number, page, bytes: new })?;
                 }
             }
         }
+
+        let page_count = addresses.len() as u64;
+        usual_writes.record(addresses);
 
         // A copy of the exact size, since shrinking the buffer would leave holes in the heap.
         let compressed = lz4_flex::block::compress(&records).as_slice().into();
@@ -241,7 +247,7 @@ mod tests {
         file.write_all_at(&written[3 * PAGE_LEN..], 0).unwrap();
 
         let mut reported = vec![0; written.len()];
-        let patch = Patch::between(&zeros(), &[changes], &file, copy_into(&mut reported)).unwrap();
+        let patch = Patch::between(&zeros(), &UsualWrites::default(), &[changes], &file, copy_into(&mut reported)).unwrap();
         let changed_pages = written.chunks(PAGE_LEN).filter(|page| page.iter().any(|byte| *byte != 0)).count();
         assert_eq!(patch.applied_bytes(), (changed_pages * PAGE_LEN) as u64);
         assert!(patch.len <= PAGE_LEN + 300 * LINE_LEN + 16 * changed_pages);

@@ -98,8 +98,7 @@ impl Jailed {
 
     fn freeze_as(&self, restrictions: Vec<u8>, allows_patch: bool) -> Result<Frozen, PoolError> {
         assert!(restrictions.len() <= RESTRICTIONS_SIZE_MAX);
-        let cpu = self.inner.host.cpu_of(self.class());
-        let cpu = cpu.map_err(|error| PoolError::Failed(Failure::of(&error, error.remedy())))?.of_images();
+        let cpu = self.cpu_of_images()?;
 
         let turn = self.last.take_turn();
         let Some(base) = self.image() else { return self.freeze_first_parent(&turn, cpu, restrictions) };
@@ -110,6 +109,11 @@ impl Jailed {
             return Ok(frozen);
         }
         self.freeze_changes(turn, cpu, &base, restrictions)
+    }
+
+    pub(super) fn cpu_of_images(&self) -> Result<ImageCpu, PoolError> {
+        let cpu = self.inner.host.cpu_of(self.class());
+        Ok(cpu.map_err(|error| PoolError::Failed(Failure::of(&error, error.remedy())))?.of_images())
     }
 
     fn freeze_first_parent(&self, turn: &Turn, cpu: ImageCpu, restrictions: Vec<u8>) -> Result<Frozen, PoolError> {

@@ -124,7 +124,8 @@ impl Jailed {
             return Err(PoolError::Lie { what: "too many pages for a patch".to_owned() });
         }
 
-        let patch = Patch::between(image.patch_base().regions(), &changes, pages, |_| Ok(()));
+        let base = image.patch_base();
+        let patch = Patch::between(base.regions(), &base.usual_writes, &changes, pages, |_| Ok(()));
         let patch = patch.map_err(|source| PoolError::Step { step: "comparing memory with the image", source })?;
 
         let link = self.worker.mail().link.take().filter(|_| is_plugged);

@@ -67,6 +67,16 @@ impl Jailed {
             && self.private_bytes().is_ok_and(|bytes| bytes + self.mapped_bytes() <= PAGES_MAX * PAGE_SIZE + WORKER_BYTES_MAX)
     }
 
+    /// Makes a patch only so that later workers learn which pages to copy in advance. Does nothing if the machine is too large.
+    ///
+    /// # Errors
+    /// As [`Self::freeze`].
+    pub fn sample_writes(&self) -> Result<(), PoolError> {
+        let turn = self.last.take_turn();
+        let Some(origin) = self.image().filter(|_| self.may_be_a_patch(&turn)) else { return Ok(()) };
+        self.freeze_as_patch(&turn, self.cpu_of_images()?, &origin, &[]).map(drop)
+    }
+
     /// Freezes a machine that was forked from `origin` as a patch. Returns `None` if it has written too much.
     pub(super) fn freeze_as_patch(
         &self,
@@ -90,7 +100,8 @@ impl Jailed {
         let failed = |source| PoolError::Step { step: "comparing memory with the image", source };
 
         let mut regions = PatchedRegions::new(base, Some(&earlier)).map_err(no_memfd)?;
-        let patch = Patch::between(base.regions(), &changes, &pages.file, |page| regions.add(page)).map_err(failed)?;
+        let patch = Patch::between(base.regions(), &base.usual_writes, &changes, &pages.file, |page| regions.add(page))
+            .map_err(failed)?;
         let (regions, copied_extents) = regions.finish().map_err(failed)?;
 
         let Checked { mut state, identity_page, disk, mut report, .. } = checked;

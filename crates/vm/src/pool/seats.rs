@@ -206,7 +206,9 @@ pub(super) fn prepare(inner: &Arc<Inner>, worker: Arc<Worker>, image: &Arc<Image
         RegionKind::Ram(start) => Some(GuestAddress(start.0 + extent.byte_offset())),
         RegionKind::Disk(_) => None,
     });
-    worker.send(&ToWorker::Prepare { image: image.wire().to_vec(), first: first.collect() }, &descriptors)?;
+    let request =
+        ToWorker::Prepare { image: image.wire().to_vec(), first: first.collect(), written: image.usual_writes.ranges() };
+    worker.send(&request, &descriptors)?;
     worker.wait(|mail| mail.is_done.then_some(()))?;
     Ok(Prepared { worker, latch, log })
 }

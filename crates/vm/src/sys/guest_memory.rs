@@ -144,6 +144,13 @@ pub(crate) fn map_file(ram: &Ram, at: GuestAddress, len: u64, file: BorrowedFd<'
     Ok(())
 }
 
+/// Gives this process its own copy of whole pages, as writing to them would.
+pub(crate) fn make_private(ram: &Ram, at: GuestAddress, len: u64) -> io::Result<()> {
+    let pages = whole_pages(ram, at, len)?;
+    // SAFETY: the range is guest RAM, and the advice changes no content.
+    Ok(unsafe { rustix::mm::madvise(pages.ptr_guard_mut().as_ptr().cast(), pages.len(), Advice::LinuxPopulateWrite) }?)
+}
+
 fn whole_pages(ram: &Ram, at: GuestAddress, len: u64) -> io::Result<VolatileSlice<'_, WritesFrom<'_>>> {
     let len =
         usize::try_from(len).ok().filter(|_| (at.0 | len).is_multiple_of(PAGE_SIZE)).ok_or(io::ErrorKind::InvalidInput)?;

@@ -160,7 +160,9 @@ impl Builder {
                     let spec = ForkSpec { id, image, layers, received_ns, watched: None, lazy };
                     return self.fork((shell, fresh), spec);
                 }
-                ToWorker::Prepare { image, first } => return self.prepare((shell, fresh), (&image, &first), layers),
+                ToWorker::Prepare { image, first, written } => {
+                    return self.prepare((shell, fresh), (&image, &first, &written), layers);
+                }
                 ToWorker::ForkWatched { id, image, arriving, is_alone, keeps_watch } => {
                     let watched = Some(Watching { arriving, is_alone, keeps_watch });
                     let spec = ForkSpec { id, image, layers, received_ns, watched, lazy };

@@ -10,6 +10,7 @@
 //! A fork wakes one thread, and no message is received. The builder has long since exited, so this worker cannot become a child
 //! of any other image. A [patch](crate::image::patch) over the image can precede the latch, for a small branch or a parked machine.
 
+use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +25,7 @@ use super::{fail_and_exit, failure, monotonic_ns};
 use crate::machine::monitor::Observer;
 use crate::shell::{ForkError, Shell};
 use crate::state::{self, MachineState, RestorePhase};
-use crate::sys::guest_memory::write;
+use crate::sys::guest_memory::{make_private, write};
 use crate::sys::latch::Latched;
 
 impl Builder {
@@ -33,7 +34,7 @@ impl Builder {
     pub(super) fn prepare(
         mut self,
         (shell, fresh): (Shell, Option<MachineState>),
-        (image, first): (&[u8], &[GuestAddress]),
+        (image, first, written): (&[u8], &[GuestAddress], &[Range<GuestAddress>]),
         descriptors: Vec<OwnedFd>,
     ) {
         let mut descriptors = descriptors.into_iter();
@@ -58,6 +59,14 @@ impl Builder {
         self.host.close_faults();
         let core = machine.frame.core.clone();
         core.preallocate_page_tables();
+
+        // This precedes the reads, since replacing a mapped page needs a flush of the TLB.
+        let ram = machine.memory().for_devices();
+        for pages in written {
+            // A failure leaves the faults to the guest.
+            make_private(&ram, pages.start, pages.end.0 - pages.start.0).unwrap_or_default();
+        }
+
         for at in first {
             // Read one byte to fault the page in; the kernel also maps resident neighbouring pages. Addresses outside RAM are
             // ignored.
@@ -71,7 +80,6 @@ impl Builder {
         // A failure leaves the remaining faults to the guest.
         first.iter().all(|at| core.vcpu(0).pre_fault(*at, types::EXTENT_SIZE));
         core.vcpu(0).rehearse_start();
-        let ram = machine.memory().for_devices();
         let identity_page = machine.identity_page();
         let monitor = Arc::clone(&machine.frame.monitor);
         let Self { host, shared, handover, buffer } = self;

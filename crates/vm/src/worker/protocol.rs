@@ -237,6 +237,8 @@ pub enum ToWorker {
         image: Vec<u8>,
         /// Addresses that the guest is expected to touch first.
         first: Vec<GuestAddress>,
+        /// Pages that the guest is expected to write.
+        written: Vec<Range<GuestAddress>>,
     },
     /// Request a [`FromWorker::Running`] report even if the machine has had no VM exit. Needed for a prepared worker, where
     /// only the vCPU thread sees the latch open.

@@ -92,7 +92,7 @@ pub(crate) fn all(state: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
                 start: Start { entry: GuestAddress(1 << 24), boot_params: GuestAddress(0x7000) },
             }),
         ),
-        ("prepare", encode(&ToWorker::Prepare { image: vec![1, 2], first: vec![GuestAddress(0x1000)] })),
+        ("prepare", encode(&ToWorker::Prepare { image: vec![1, 2], first: vec![GuestAddress(0x1000)], written: Vec::new() })),
         ("report", encode(&ToWorker::Report)),
         ("shared-code", encode(&ToWorker::SharedCode)),
         ("block-log", encode(&ToWorker::BlockLog)),
