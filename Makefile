@@ -65,7 +65,7 @@ CARGO_HOME ?= $(HOME)/.cargo
 export PATH := $(CARGO_HOME)/bin:$(NODE_BIN):$(PATH):/usr/sbin:/sbin
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-guest demo-program check test test-integrations test-all test-packages test-kernel test-inputs test-programs integration-inputs setup-test setup-lint test-deploy docs setup setup-build setup-deploy setup-trixie setup-harbor setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build client wheel guest sandboxes package image release check-chart test-kubernetes test-release bench figures bench-branches bench-jobs bench-network bench-groups bench-programs chaos endurance soak terminal-bench verify lint lint-builds lint-client fix audit fuzz
+.PHONY: help demo demo-guest demo-program check test test-integrations test-all test-packages test-kernel test-inputs test-programs integration-inputs setup-test setup-lint test-deploy docs setup setup-build setup-deploy setup-trixie setup-harbor setup-docs setup-python setup-web setup-sdks check-python check-web check-workflows build client wheel guest sandboxes package image release check-chart test-kubernetes test-release bench figures bench-branches bench-children bench-jobs bench-network bench-groups bench-programs chaos endurance soak terminal-bench verify lint lint-builds lint-client fix audit fuzz
 
 help: ## print this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 14
@@ -266,6 +266,9 @@ bench-branches: build guest sandboxes ## measure branches and checkpoints of mac
 	@mkdir -p target/bench
 	PYTHONPATH=python:bench python3 -m branches --farfork "$${CARGO_TARGET_DIR:-target}/release/farfork" \
 		--json target/bench/branches.json $(BRANCHES_ARGS)
+
+bench-children: build guest ## measure forks of 100 to 10,000 children on one node (CHILDREN_ARGS="--counts 1000"; docs/performance/children.md)
+	PYTHONPATH=python:bench python3 bench/children.py --farfork "$${CARGO_TARGET_DIR:-target}/release/farfork" $(CHILDREN_ARGS)
 
 EXAMPLES_PATH = $(CURDIR)/python:$(CURDIR)/python/examples:$(CURDIR)/python/examples/postgres_tests:$(CURDIR)/bench
 

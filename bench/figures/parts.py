@@ -13,7 +13,7 @@ from typing import Any
 ROOT = Path(__file__).parents[2]
 PROGRAMS = ("containerd", "docker", "docker-init", "dockerd", "iptables", "mmdebstrap", "openssl", "qemu-system-x86_64", "runc")
 WITH_DOCKERD = ROOT / "cluster/tests/docker/record.sh"
-PROGRAMS_OPTIONS = ("--rows=T1,T3,T4,children,idle", "--cpu-model=x86-64-v3")
+PROGRAMS_OPTIONS = ("--rows=T1,T3,T4", "--cpu-model=x86-64-v3")
 
 Raw = dict[str, Any]
 """What each part has written, by its name."""

@@ -34,7 +34,6 @@ TRANSFERS = {"download": "download 256 MiB from the host", "disk": "write and sy
 CONTAINER = 0.5
 RESTED_FORK = 1.5
 BACK_TO_BACK_FORK = 1.6
-MANY_CHILDREN = 11
 MEAN_BESIDE_HOST = 5
 PROGRAM_BESIDE_HOST = 8
 PROGRAM_BESIDE_QEMU = 0.5
@@ -65,7 +64,7 @@ def rows(raw: Raw) -> Iterator[Row]:
     yield from job_rows(jobs)
     yield from branch_times(branches)
     yield from branch_costs(branches)
-    yield from fork_rows(raw["forks"], programs)
+    yield from fork_rows(raw["forks"])
     yield from stream_rows(branches, raw["forks"])
     yield from program_rows(programs)
     yield from container_and_network_rows(raw)
@@ -145,17 +144,13 @@ def branch_costs(branches: Branches) -> Iterator[Row]:
     yield row("peak host memory of 1,000 mixed operations", peak, idle, mib_max=search.PEAK_MEMORY.target)
 
 
-def fork_rows(forks: dict[str, list[float]], programs: dict[str, Any]) -> Iterator[Row]:
+def fork_rows(forks: dict[str, list[float]]) -> Iterator[Row]:
     row = Table("forks").row
     running = milliseconds(forks["running"]).named("`echo` in a running machine")
     yield row("a fork after a rest", milliseconds(forks["rested"]), running, ratio_max=RESTED_FORK)
     yield row("forks back to back", milliseconds(forks["back to back"]), running, ratio_max=BACK_TO_BACK_FORK)
     yield row("a fork on another node that has the template", milliseconds(forks["remote"]), running)
     yield row("the first fork of a stored template", milliseconds(forks["first local"]), running)
-
-    few = milliseconds(programs["children: few"]["farfork"]).named("100 children")
-    yield row("1,000 children are ready", milliseconds(programs["children: many"]["farfork"]), few, ratio_max=MANY_CHILDREN)
-    yield row("host memory of an idle child", sizes([kib * 1024 for kib in programs["idle: host KiB"]["farfork"]]))
 
 
 def stream_rows(branches: Branches, forks: dict[str, list[float]]) -> Iterator[Row]:

@@ -1,4 +1,4 @@
-"""The rows of short-lived and idle children, with the guest and the node settings of `farfork-bench`.
+"""The rows of short-lived children, with the guest and the node settings of `farfork-bench`.
 
 Each sample has a new node, apart from those of `forks`. A figure that is named `host` counts the whole host, and needs one that
 is otherwise idle. One that is named `nodes` counts only the nodes' processes.
@@ -18,22 +18,19 @@ from .workloads import check, elapsed_ms, run_job
 
 GUEST = Guest("python", "python.ext4", 192, "python3 /usr/lib/farfork/main.py json")
 NO_SPARE_CHILDREN = "--spare-children=0"
-# Placement reserves more for a child than an idle one uses.
-NO_MEMORY_LIMIT = "--machine-memory=1024GiB"
 ECHO_HOSTNAME = ["/bin/sh", "-c", "read line < /proc/sys/kernel/hostname; echo $line"]
 # Untimed forks, from which the node learns the template's shared code.
 LEARNING_FORKS = 8
 REST_S = 0.15
 # The kernel adds a worker's CPU time to its parent's only after that has reaped it.
 REAP_DELAY_S = 0.5
-SETTLE_TIME_S = 10
 
 Figures = dict[str, list[float]]
 """Samples by the name of their line in the report."""
 
 
 def measure(options: Options, report: Report) -> None:
-    measurements: dict[str, Callable[[Options], Figures]] = {"tasks": tasks, "forks": forks, "children": children, "idle": idle}
+    measurements: dict[str, Callable[[Options], Figures]] = {"tasks": tasks, "forks": forks}
     for row in filter(measurements.__contains__, options.rows):
         for _ in range(1 if row == "forks" else options.samples):
             for engine, build in engines.builds(options).items():
@@ -66,38 +63,6 @@ def forks(options: Options) -> Figures:
             "no rest": [time_fork(nodes, 0) for _ in range(count)],
             "rested": [time_fork(nodes, REST_S) for _ in range(count)],
         }
-
-
-def children(options: Options) -> Figures:
-    few, many = options.scaled(100), options.scaled(1000)
-    few_ms, many_ms = time_children(options, few), time_children(options, many)
-    return {"few": [few_ms], "many": [many_ms], "many / few": [many_ms / few_ms]}
-
-
-def idle(options: Options) -> Figures:
-    count = options.scaled(200)
-    with engines.start(options, GUEST, NO_SPARE_CHILDREN, NO_MEMORY_LIMIT) as nodes:
-        learn(nodes)
-        nodes.wait_until_idle()
-        before = nodes.usage()
-
-        with nodes.client.fork(TEMPLATE, count) as machines:
-            time.sleep(SETTLE_TIME_S)
-            used = nodes.usage_since(before)
-            for machine in machines[::50]:
-                echo_hostname(machine)
-    return {"host KiB": [used["host_bytes"] / count / 1024], "nodes KiB": [used["attributed_bytes"] / count / 1024]}
-
-
-def time_children(options: Options, count: int) -> float:
-    with engines.start(options, GUEST, NO_SPARE_CHILDREN, NO_MEMORY_LIMIT) as nodes:
-        nodes.wait_until_idle()
-        began = time.perf_counter()
-        with nodes.client.fork(TEMPLATE, count) as machines:
-            took_ms = elapsed_ms(began)
-            for machine in machines[::50]:
-                echo_hostname(machine)
-    return took_ms
 
 
 def learn(nodes: Cluster) -> None:

@@ -16,11 +16,9 @@ OTHER_ROWS = {
     "disk": f"writing and syncing {DISK_MIB} MiB (X8)",
     "tasks": "CPU time for each of 3,000 `echo` tasks (X3)",
     "forks": "144 forks until their first output, without a rest (X9) and with one (X1)",
-    "children": "1,000 children beside 100, until they are ready (X4)",
-    "idle": "memory of each of 200 idle children (X5)",
 }
 ROWS = [*COMMANDS, *OTHER_ROWS]
-GROUPS = {"T1": list(COMMANDS), "T3": ["humaneval"], "T4": ["download", "disk"], "T5": ["tasks", "forks", "children", "idle"]}
+GROUPS = {"T1": list(COMMANDS), "T3": ["humaneval"], "T4": ["download", "disk"], "T5": ["tasks", "forks"]}
 ENGINES = ["farfork", "host", "qemu", "baseline"]
 PORTABLE_CPU_MODEL = "x86-64-v2"
 QEMU_CPUS = {PORTABLE_CPU_MODEL: "Nehalem", "x86-64-v3": "Haswell-noTSX"}
@@ -68,7 +66,7 @@ def parse(arguments: list[str]) -> Options:
     add("--rows", type=list_of(ROWS, GROUPS), default=ROWS, help="comma-separated rows and groups (default: all)")
     add("--engines", type=list_of(ENGINES, {}), help=f"some of {','.join(ENGINES)} (default: all; with --controls, not qemu)")
     add("--samples", type=at_least(1), default=3, help="samples of each row but `forks` (default: 3)")
-    add("--scale", type=float, default=1, help="factor for the numbers of tasks, forks and children (default: 1)")
+    add("--scale", type=float, default=1, help="factor for the numbers of tasks and forks (default: 1)")
     add("--parallelism", type=at_least(1), default=len(os.sched_getaffinity(0)), help="host processes (default: the CPUs)")
     add("--cpu-model", choices=list(QEMU_CPUS), default=PORTABLE_CPU_MODEL, help="CPU of the guests (default: %(default)s)")
     add("--kernel-arguments", default="", help="extra kernel arguments for farfork's templates")

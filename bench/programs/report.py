@@ -92,7 +92,7 @@ class Report:
 
     def _conditions(self) -> dict[str, object]:
         """Returns the settings on which the samples of each row and engine depend."""
-        scaled_rows = ("tasks", "forks", "children", "idle")
+        scaled_rows = ("tasks", "forks")
         return {
             **COMMANDS,
             **dict.fromkeys(scaled_rows, self.options.scale),
