@@ -21,6 +21,10 @@ const BLOCKS_PER_PAGE: usize = 80;
 /// keep the older files alive, so their number must stay small.
 pub(super) const NEW_BLOCKS_MIN: usize = 256;
 const GROWTH_DIVISOR: usize = 16;
+/// Less growth is enough once children have repeated the work for new blocks as often as this fraction of the old number, and use
+/// fewer than this many versions that were replaced for that reason.
+const REPEATS_DIVISOR: usize = 4;
+const EARLY_VERSIONS_MAX: usize = 2;
 /// Full code no longer grows, so its programs could displace each other for ever. It is replaced at most this often, and only
 /// while children use fewer than this many of its older versions.
 const FULL_INTERVAL: Duration = Duration::from_secs(30);
@@ -44,10 +48,14 @@ pub(super) struct Demand {
     /// Blocks that the code lacks, in the order of their first execution.
     missing: Vec<LoggedBlock>,
     missing_set: HashSet<LoggedBlock>,
+    /// Number of times that a missing block has been logged again.
+    repeats: usize,
     /// For each page, the number of the latest child that has logged one of its blocks.
     last_uses: HashMap<u64, u64>,
     /// The [users](Blocks::users) of full code that has been replaced.
     replaced: Vec<Weak<()>>,
+    /// The same for code that has been replaced although it had grown little.
+    replaced_early: Vec<Weak<()>>,
 }
 
 fn page_of(block: &LoggedBlock) -> u64 {
@@ -71,7 +79,7 @@ impl Demand {
     ) -> usize {
         let (used, mut new): (Vec<_>, Vec<_>) =
             logged.into_iter().partition(|block| shared.sorted.binary_search(block).is_ok());
-        new.retain(|block| !self.missing_set.contains(block));
+        self.repeats += new.extract_if(.., |block| self.missing_set.contains(block)).count();
         keep_present(&mut new);
         new.truncate(BLOCKS_PER_PAGE * PAGES_MAX - self.missing.len());
         new.retain(|block| self.missing_set.insert(*block));
@@ -91,12 +99,24 @@ impl Demand {
 
     /// Whether the code lacks enough to be decoded again.
     pub(super) fn is_worth_decoding(&self, shared: &Blocks) -> bool {
-        self.missing.len() >= NEW_BLOCKS_MIN.max(shared.in_order.len() / GROWTH_DIVISOR)
+        let early_versions = self.replaced_early.iter().filter(|users| users.strong_count() > 0).count();
+        let is_repeated = self.repeats >= shared.in_order.len() / REPEATS_DIVISOR && early_versions < EARLY_VERSIONS_MAX;
+        self.missing.len() >= NEW_BLOCKS_MIN && (self.has_grown(shared) || is_repeated)
+    }
+
+    fn has_grown(&self, shared: &Blocks) -> bool {
+        self.missing.len() >= shared.in_order.len() / GROWTH_DIVISOR
     }
 
     /// Returns the blocks of the next code. Beyond the limits, the least recently used pages are left out.
     pub(super) fn take_blocks(&mut self, shared: &Blocks, pages_max: usize) -> Blocks {
         self.replaced.extend(shared.full_since.map(|_| Arc::downgrade(&shared.users)));
+        if !self.has_grown(shared) {
+            self.replaced_early.retain(|users| users.strong_count() > 0);
+            self.replaced_early.push(Arc::downgrade(&shared.users));
+        }
+
+        self.repeats = 0;
         let mut blocks = [&shared.in_order[..], &std::mem::take(&mut self.missing)].concat();
         self.missing_set = HashSet::new();
 
@@ -210,6 +230,29 @@ mod tests {
         assert_eq!(demand.add(&shared, 2, blocks(&[4], 66), without_page_3), 66);
         assert!(demand.is_worth_decoding(&shared));
         assert!(!demand.is_worth_decoding(&Blocks::new(blocks(&[5, 6], 4000))));
+    }
+
+    #[test]
+    fn few_blocks_that_many_children_lack_are_shared_while_few_versions_are_in_use() {
+        let mut demand = Demand::default();
+        let mut shared = Blocks::new(blocks(&[1, 2, 3], 4000));
+        let mut workers = Vec::new();
+        let children_until_worthwhile = |demand: &mut Demand, shared: &Blocks, page| {
+            (1..100).find(|child| {
+                demand.add(shared, *child, blocks(&[page], 300), |_| ());
+                demand.is_worth_decoding(shared)
+            })
+        };
+
+        for (page, children) in [(4, 11), (5, 12)] {
+            assert_eq!(children_until_worthwhile(&mut demand, &shared, page), Some(children));
+            workers.push(Arc::clone(&shared.users));
+            shared = demand.take_blocks(&shared, PAGES_MAX);
+        }
+
+        assert_eq!(children_until_worthwhile(&mut demand, &shared, 6), None);
+        workers.pop();
+        assert!(demand.is_worth_decoding(&shared));
     }
 
     #[test]

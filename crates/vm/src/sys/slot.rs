@@ -10,6 +10,7 @@
 use std::io;
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustix::mm::{Advice, MapFlags, ProtFlags};
@@ -21,6 +22,9 @@ pub(crate) const ARENA: Range<usize> = 0x2000_0000_0000..0x5000_0000_0000;
 /// Gap after each range, so that an overrun faults instead of reaching another machine's memory. It is the size of a huge
 /// page, and ranges are aligned to it.
 const GUARD: usize = 2 << 20;
+/// While children start and exit, a move into a huge page often finds one of the small pages busy.
+const COLLAPSE_ATTEMPTS: u32 = 8;
+const COLLAPSE_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 static FREE: Mutex<Arena> = Mutex::new(Arena { fresh: ARENA.start, returned: Vec::new() });
 
@@ -147,13 +151,18 @@ impl Slot {
             let len = usize_of(bytes.end - bytes.start);
             assert!(slot.contains(HostAddress(at), len));
 
-            // SAFETY: the slot owns this address range, and the advice changes no content.
-            if unsafe { libc::madvise(at as *mut _, len, libc::MADV_COLLAPSE) } != 0 {
-                let error = io::Error::last_os_error();
+            for _ in 0..COLLAPSE_ATTEMPTS {
+                // SAFETY: the slot owns this address range, and the advice changes no content.
+                if unsafe { libc::madvise(at as *mut _, len, libc::MADV_COLLAPSE) } == 0 {
+                    break;
+                }
+
                 // A page that is in use at the moment only keeps its own range from being moved.
+                let error = io::Error::last_os_error();
                 if error.kind() != io::ErrorKind::WouldBlock {
                     return Err(error);
                 }
+                std::thread::sleep(COLLAPSE_RETRY_DELAY);
             }
         }
         Ok(())
