@@ -6,8 +6,8 @@ use uuid::Uuid;
 
 use crate::ShortId;
 
-/// Label that encodes a machine's name in stored records and between nodes.
-pub const NAME_LABEL: &str = "farfork.name";
+pub use control::state::NAME_LABEL;
+
 /// Label that shows which template a machine is building.
 pub const BUILD_LABEL: &str = "farfork.build";
 /// Label that shows which volume a machine has mounted for the E2B gateway. Between nodes, it also encodes that purpose.

@@ -12,7 +12,6 @@ use control::command::Command;
 use control::state::{Claim, ClaimKey, ImageKey, Job, JobId, OutputGroup, StoredSecret, TenantStep};
 use identity::clock::now_ms;
 use machines::backups::is_from_backup;
-use machines::names::Reservation;
 use membership::seal::DataKey;
 use membership::{Membership, OperationError};
 use storage::import::{CheckpointRecord, VolumeRecord, derived_key, unused_key};
@@ -31,18 +30,18 @@ const KEEPS_ITS_ID: &str = "the cluster still has this machine, and a restored o
     to have both versions, restore it into another cluster";
 
 /// The decision about one object.
-pub(crate) enum Plan<'a> {
+pub(crate) enum Plan {
     /// The cluster has it.
     Unchanged,
     /// It is not restored, for this reason.
     Skip(&'static str),
     /// Neither this machine nor its checkpoints are restored, for this reason.
     SkipMachine(MachineId, String),
-    Apply(Change<'a>),
+    Apply(Change),
 }
 
 /// A change to the cluster. Where `is_new` is false, it completes an object that the cluster lists.
-pub(crate) enum Change<'a> {
+pub(crate) enum Change {
     Propose(Box<Command>),
     Claims(Vec<(ClaimKey, Claim)>),
     Template {
@@ -58,7 +57,6 @@ pub(crate) enum Change<'a> {
         record: Secret,
         once: Uuid,
         is_new: bool,
-        name: Option<Reservation<'a>>,
     },
     Job {
         id: JobId,
@@ -85,8 +83,8 @@ pub(crate) struct Planner<'a> {
     pub(crate) is_renamed: bool,
 }
 
-impl<'a> Planner<'a> {
-    pub(crate) async fn plan(&self, item: &Item, record: Record) -> Result<Plan<'a>, OperationError> {
+impl Planner<'_> {
+    pub(crate) async fn plan(&self, item: &Item, record: Record) -> Result<Plan, OperationError> {
         let state = self.member.read().await?;
         let tenant = item.tenant.clone().unwrap_or_default();
         let full = |name| FullName { tenant: tenant.clone(), name };
@@ -178,7 +176,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn template(&self, state: &State, key: &ImageKey, name: FullName) -> Plan<'a> {
+    fn template(&self, state: &State, key: &ImageKey, name: FullName) -> Plan {
         let listed = Membership::template(state, &name);
         let stored = self.store.entry(&name);
         if listed.or(stored.as_ref().and_then(|entry| entry.digest)).is_some_and(|other| other != key.digest) {
@@ -190,7 +188,7 @@ impl<'a> Planner<'a> {
         Plan::Apply(Change::Template { name, is_new: listed.is_none() })
     }
 
-    fn volume(&self, state: &State, key: &ImageKey, name: FullName, record: VolumeRecord) -> Plan<'a> {
+    fn volume(&self, state: &State, key: &ImageKey, name: FullName, record: VolumeRecord) -> Plan {
         match state.volumes.get(&name) {
             Some(volume) if volume.digest == key.digest => self.copy_if_lost(state, key, names::volume_version(key)),
             Some(volume) if volume.id == record.id => Plan::Skip("it has been written to since the backup"),
@@ -199,7 +197,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    async fn paused(&self, state: &State, key: ImageKey, id: MachineId, record: &Secret) -> Result<Plan<'a>, OperationError> {
+    async fn paused(&self, state: &State, key: ImageKey, id: MachineId, record: &Secret) -> Result<Plan, OperationError> {
         let listed = state.paused.get(&id);
         let wanted_name = machine_record::name(record);
         match listed {
@@ -232,25 +230,23 @@ impl<'a> Planner<'a> {
             _ => Uuid::now_v7(),
         };
 
-        let name = match wanted_name.filter(|_| listed.is_none()) {
-            None => None,
-            Some(name) => match self.services.locator.names().reserve(&key.tenant, &name).await {
-                Ok(reservation) => Some(reservation),
+        if let Some(name) = wanted_name.filter(|_| listed.is_none()) {
+            match self.services.locator.names().check_free(&key.tenant, &name).await {
                 Err(error) if error.api_code() == ErrorCode::NameTaken => {
                     let reason = format!("another machine is named {name}; give this one a free name with --only and --as");
                     return Ok(Plan::SkipMachine(id, reason));
                 }
-                Err(error) => return Err(error),
-            },
-        };
+                checked => checked?,
+            }
+        }
 
         // A held machine keeps the name that it was restored under.
         let record = listed.map_or(record, |paused| &paused.record);
         let record = machine_record::with_hold(record, !self.takes_over).ok_or_else(invalid)?;
-        Ok(Plan::Apply(Change::Paused { id, record, once, is_new: listed.is_none(), name }))
+        Ok(Plan::Apply(Change::Paused { id, record, once, is_new: listed.is_none() }))
     }
 
-    async fn checkpoint(&self, id: Uuid, record: CheckpointRecord) -> Result<Plan<'a>, OperationError> {
+    async fn checkpoint(&self, id: Uuid, record: CheckpointRecord) -> Result<Plan, OperationError> {
         let was_running = record.machine.filter(|_| is_from_backup(&record.history));
         if let Some(machine) = was_running
             && !self.is_named
@@ -268,7 +264,7 @@ impl<'a> Planner<'a> {
         id: JobId,
         tenant: Tenant,
         key: Option<DataKey>,
-    ) -> Result<Plan<'a>, OperationError> {
+    ) -> Result<Plan, OperationError> {
         let encoded = read_part(self.repository, item, 0, key.as_ref()).await?;
         let job = manifest::decode::<Job>(&encoded).filter(|job| job.spec.image.tenant == tenant).ok_or_else(invalid)?;
         let listed = state.jobs.get(&id);
@@ -286,7 +282,7 @@ impl<'a> Planner<'a> {
     }
 
     /// For an object that the cluster lists: its image is stored if no node that is up has it, or if this node's copy is damaged.
-    fn copy_if_lost(&self, state: &State, key: &ImageKey, file: FullName) -> Plan<'a> {
+    fn copy_if_lost(&self, state: &State, key: &ImageKey, file: FullName) -> Plan {
         let is_here = self.store.entry(&file).is_some_and(|entry| entry.digest == Some(key.digest));
         let is_intact = match is_here {
             true => self.store.damage(&key.tenant, key.digest).is_none(),
@@ -331,7 +327,7 @@ pub(crate) fn invalid() -> OperationError {
 }
 
 /// Plans a command, unless the cluster has the object. `is_same` says whether that is the backup's.
-fn propose_unless<'a>(is_same: Option<bool>, command: Command) -> Plan<'a> {
+fn propose_unless(is_same: Option<bool>, command: Command) -> Plan {
     match is_same {
         Some(true) => Plan::Unchanged,
         Some(false) => Plan::Skip(NAME_IS_TAKEN),
@@ -339,7 +335,7 @@ fn propose_unless<'a>(is_same: Option<bool>, command: Command) -> Plan<'a> {
     }
 }
 
-fn missing_claims<'a>(state: &State, mut claims: Vec<(ClaimKey, Claim)>) -> Plan<'a> {
+fn missing_claims(state: &State, mut claims: Vec<(ClaimKey, Claim)>) -> Plan {
     let lacks_result =
         |own: &Claim, claim: &Claim| own.request == claim.request && own.result.is_none() && claim.result.is_some();
     claims.retain(|(key, claim)| state.histories.claims.get(key).is_none_or(|own| lacks_result(own, claim)));

@@ -128,7 +128,7 @@ impl Restore<'_> {
         Ok(intact)
     }
 
-    async fn apply(&self, item: &Item, change: Change<'_>) -> Result<Outcome, OperationError> {
+    async fn apply(&self, item: &Item, change: Change) -> Result<Outcome, OperationError> {
         let importer = &self.services.importer;
         match change {
             Change::Propose(command) => {
@@ -147,15 +147,13 @@ impl Restore<'_> {
                 self.services.machines.make_room(id, image.tenant(), record.machine).await?;
                 importer.add_checkpoint(id, &image, record, Uuid::now_v7()).await?;
             }
-            Change::Paused { id, record, once, is_new, name } => {
+            Change::Paused { id, record, once, is_new } => {
                 let image = self.open(item).await?;
                 if is_new && self.services.locator.forget_ended(id).await? {
                     return Ok(Outcome::Skipped(IS_RUNNING.to_owned()));
                 }
 
                 importer.add_paused(id, &image, record, once).await?;
-                // From now on, forks find the name in the log.
-                drop(name);
                 if !is_new {
                     self.services.bucket.renew_paused(id, image.tenant()).await?;
                 }

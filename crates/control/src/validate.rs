@@ -4,7 +4,10 @@ use types::NodeId;
 
 use crate::apply::REMEMBERED;
 use crate::state::table::Indexes;
-use crate::state::{ImageKey, Life, State, Table, Task};
+use crate::state::{ImageKey, Life, Place, State, Table, Task};
+
+/// Number of owned machines that are checked, so that debug builds can run thousands.
+const MACHINES_MAX: usize = 256;
 
 /// Checks all invariants.
 ///
@@ -96,12 +99,33 @@ pub fn validate(state: &State) -> Result<(), String> {
     if state.keys.values().any(|remembered| state.time - remembered.at >= REMEMBERED) {
         return Err("a cached response has outlived its retention period".to_owned());
     }
-    let are_right = is_indexed(&state.images) && is_indexed(&state.templates) && is_indexed(&state.jobs);
+    validate_owners(state)?;
+    let are_right = (state.owned.len() > MACHINES_MAX || is_indexed(&state.owned))
+        && is_indexed(&state.images)
+        && is_indexed(&state.templates)
+        && is_indexed(&state.jobs);
     if are_right && state.keys.indexes.by_time.len() == state.keys.len() {
         Ok(())
     } else {
         Err("an index contradicts its table".to_owned())
     }
+}
+
+fn validate_owners(state: &State) -> Result<(), String> {
+    for (id, machine) in state.owned.iter().take(MACHINES_MAX) {
+        if (machine.place == Place::Paused) != state.paused.contains_key(id) {
+            return Err(format!("the owned and the paused machines disagree about machine {id}"));
+        }
+        if machine.place.owner().is_some_and(|owner| !state.nodes.contains_key(&owner)) {
+            return Err(format!("machine {id} belongs to a node that is no member"));
+        }
+
+        let live_name = machine.name.as_ref().filter(|_| machine.place.end().is_none());
+        if live_name.is_some_and(|name| state.owned.named(&machine.tenant, name) != Some(*id)) {
+            return Err(format!("machine {id} shares its name with another"));
+        }
+    }
+    Ok(())
 }
 
 /// Returns whether a table has the indexes that it would get from a snapshot.

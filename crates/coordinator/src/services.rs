@@ -20,6 +20,7 @@ use machines::merges::Merges;
 use machines::merges::inspector::Inspector;
 use machines::moves::Moves;
 use machines::networks::Networks;
+use machines::owners::Owners;
 use machines::pause::Pauses;
 use machines::programs::Programs;
 use machines::requests::HistoryRequests;
@@ -82,6 +83,7 @@ pub struct Services {
     pub bases: Arc<Bases>,
     pub store: Arc<StoreAdmin>,
     pub volumes: Arc<Volumes>,
+    pub(crate) owners: Arc<Owners>,
     pub locator: Arc<Locator>,
     pub programs: Arc<Programs>,
     pub checkpoints: Arc<Checkpoints>,
@@ -138,7 +140,8 @@ impl Services {
         let registries = Arc::new(Registries::new(local.clone(), quotas.clone(), templates.clone(), importer.clone()));
         let bases = Arc::new(Bases::new(local.clone(), templates.clone()));
         let store = Arc::new(StoreAdmin::new(local.clone(), files.clone(), bucket.clone(), bases.clone(), images.clone()));
-        let locator = Locator::new(&local);
+        let owners = Arc::new(Owners::new(local.clone(), templates.clone()));
+        let locator = Locator::new(&local, &owners);
         let programs = Arc::new(Programs::new(local.clone(), locator.clone()));
         let histories = Arc::new(Histories::new(local.clone(), locator.clone()));
         let checkpoints =
@@ -270,6 +273,7 @@ impl Services {
             bases,
             store,
             volumes,
+            owners,
             locator,
             programs,
             checkpoints,
@@ -310,6 +314,7 @@ impl Services {
 
     /// Kills all machines and stops the engine. Blocks until that is done.
     pub fn stop_engine(&self) {
+        self.owners.close();
         self.local.service().stop();
         self.metering.flush_usage();
     }

@@ -12,11 +12,12 @@ use jobs::outputs::{Store, StoreError};
 use machines::checkpoints::Checkpoints;
 use machines::locator::Locator;
 use machines::moves::Moves;
+use machines::owners::Owners;
 use machines::pause::Pauses;
 use machines::shutdown::Shutdown;
 use membership::background::supervise;
 use membership::files::{Member, MemberFilesError};
-use membership::{LateServices, Membership, Settings, directory};
+use membership::{LateServices, Membership, Settings};
 use node::DataDirectory;
 use node::offer::ImageServer;
 use node::peers::Serve;
@@ -124,8 +125,7 @@ impl Services {
         supervise("unused images", &self.images, Images::free_unused_images);
         supervise("templates of arriving machines", &self.local, storage::ancestors::share_templates);
         supervise("parents of retained branches", &self.locator, Locator::watch_remote_parents);
-        supervise("reports of machines", &self.local, directory::report_machines);
-        supervise("lost machines", &self.local, directory::record_losses);
+        supervise("reports of machines", &self.owners, Owners::report_changes);
         serve();
         let reconciler =
             Reconciler::begin(Arc::clone(member), Arc::clone(host), host.service().cpu(), capacity, Arc::clone(&runner.tasks));

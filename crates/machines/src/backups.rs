@@ -187,6 +187,8 @@ impl MachineBackups {
             let guard = self.histories.locator().lock_here(id).await?;
             let machine = self.local.machine(id)?;
             if machine.purpose.is_user() {
+                // The restored checkpoint must not start a second copy.
+                self.histories.locator().owners.own(&guard).await?;
                 self.local.until_settled(machine.image).await?;
                 let record = self.local.host().run_read_only(move |service| service.machines().full_record(id)).await?;
                 guards.push(guard);

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use control::State;
 use control::state::{Handover, HandoverStage};
@@ -15,8 +14,6 @@ use types::{MachineId, NodeId};
 
 /// Number of times that a request follows one machine.
 const REPEATS_MAX: usize = 3;
-/// Timeout for a read of the log. It is short because the request must also work without a quorum.
-const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Where a broadcast learns about moves.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -67,12 +64,10 @@ where
 }
 
 async fn current_state(member: &Membership, moves_from: MovesFrom) -> Arc<State> {
-    if moves_from == MovesFrom::Leader
-        && let Ok(state) = member.consensus.read(READ_TIMEOUT).await
-    {
-        return state;
+    match moves_from {
+        MovesFrom::Leader => member.read_or_stale().await,
+        MovesFrom::Replica => member.consensus.stale(),
     }
-    member.consensus.stale()
 }
 
 /// Returns the handovers in which a machine may have arrived on its destination between two states.

@@ -131,12 +131,7 @@ impl Histories {
         }
     }
 
-    /// Retries a step until the cluster has applied or refused it.
-    pub(crate) async fn commit_history_definitely(&self, step: HistoryStep) -> Result<(), ClusterError> {
-        self.commit_steps_definitely(vec![step]).await
-    }
-
-    /// Like [`Self::commit_history_definitely`], for the handovers of a group.
+    /// Retries the steps of handovers until the cluster has applied or refused them.
     pub(crate) async fn commit_steps_definitely(&self, steps: Vec<HistoryStep>) -> Result<(), ClusterError> {
         loop {
             match self.commit_steps(steps.clone()).await {

@@ -11,8 +11,8 @@ use api::{Caller, ErrorCode};
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use membership::background::run_to_completion;
-use membership::directory::DirectoryRequest;
 use membership::forward::lost_others;
+use membership::owned::{self, Entry};
 use membership::peers::{self, CallError, TRANSFER_TIMEOUT};
 use membership::{LocalNode, Membership, OperationError};
 use node::service::{Outcome, Service, batch_outcome, check_count};
@@ -105,7 +105,7 @@ impl Machines {
         Ok(MachinesAnswer { machines, saved: self.locator.saved_here(caller), ..MachinesAnswer::default() })
     }
 
-    /// Lists the machines of all nodes, and those that were lost with their nodes. Also returns whether a node has more.
+    /// Lists the machines of all nodes, and the ended ones that only the log still has. Also returns whether a node has more.
     async fn list_everywhere(
         &self,
         member: &Membership,
@@ -119,11 +119,7 @@ impl Machines {
                 Ok(list_on_other(member, node, caller, query).await?)
             }
         };
-        let lost = async {
-            let request = DirectoryRequest::Lost(caller.tenant().cloned());
-            if query.state == Listed::Running { Vec::new() } else { member.ask_voters(request).await }
-        };
-        let (responses, lost) = tokio::join!(broadcast(member, MovesFrom::Replica, list_on), lost);
+        let responses = broadcast(member, MovesFrom::Replica, list_on).await;
 
         let mut answer = MachinesAnswer { lost: lost_others(member), ..MachinesAnswer::default() };
         // A node may have been declared lost since it was asked.
@@ -146,8 +142,12 @@ impl Machines {
             }
         }
 
-        for machine in lost.into_iter().map(|entry| entry.machine).filter(|machine| query.wants(machine)) {
-            machines.entry(machine.id).or_insert(machine);
+        if query.state != Listed::Running {
+            let state = member.read_or_stale().await;
+            let unheard_of = owned::ended(&state, caller.tenant()).filter(|(id, _)| !machines.contains_key(id));
+            let ended = unheard_of.filter_map(|(_, listed)| Some(Entry::decode(&state, listed)?.machine));
+            let wanted = Vec::from_iter(ended.filter(|machine| query.wants(machine)));
+            machines.extend(wanted.into_iter().map(|machine| (machine.id, machine)));
         }
         answer.machines = machines.into_values().collect();
         answer.saved.sort_unstable();
@@ -366,6 +366,7 @@ impl Machines {
 
         // The destination of a move may have taken a machine already. The move then kills it there too.
         join_all(answer.killed.iter().map(|id| self.locator.wait_for_departure(*id))).await;
+        self.locator.owners.report_kills(&answer.killed).await;
         Ok(answer)
     }
 

@@ -22,6 +22,7 @@ pub mod moves;
 pub mod names;
 pub mod networks;
 pub mod output;
+pub mod owners;
 pub mod pause;
 pub mod programs;
 pub mod requests;

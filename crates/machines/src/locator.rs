@@ -11,13 +11,13 @@ use api::wire::EndedBecause;
 use api::{Caller, ErrorCode};
 use control::State;
 use control::command::Refusal;
-use control::state::{Handover, HandoverStage, Life, Paused};
+use control::state::{Handover, HandoverStage, Life, Paused, Place};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use hyper::{Request, StatusCode, header};
 use hyper_util::rt::TokioIo;
-use membership::directory::DirectoryRequest;
 use membership::forward::{Lane, whole};
+use membership::owned;
 use membership::peers::{self, Call, MachineRequest, TRANSFER_TIMEOUT};
 use membership::{ClusterError, LocalNode, Membership, OperationError};
 use node::peers::Stream;
@@ -30,12 +30,13 @@ use storage::paused::record_of;
 use storage::saved::SavedMachine;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
-use types::{MachineId, NodeId, Tenant};
+use types::{MachineId, NodeId, Reason, Tenant};
 use uuid::Uuid;
 
 use crate::broadcast::{MovesFrom, broadcast};
 use crate::error::HistoryError;
 use crate::names::Names;
+use crate::owners::Owners;
 use crate::standalone;
 
 /// Timeout for a node to describe or list its machines.
@@ -121,17 +122,19 @@ pub struct Locator {
     lookups: Mutex<HashMap<NodeId, Arc<Lookups>>>,
     connects: Semaphore,
     names: Names,
+    pub(crate) owners: Arc<Owners>,
 }
 
 impl Locator {
     /// Creates the service.
     #[must_use]
-    pub fn new(local: &Arc<LocalNode>) -> Arc<Self> {
+    pub fn new(local: &Arc<LocalNode>, owners: &Arc<Owners>) -> Arc<Self> {
         Arc::new(Self {
             local: local.clone(),
             lookups: Mutex::default(),
             connects: Semaphore::new(CONCURRENT_REQUESTS_MAX),
-            names: Names::new(local),
+            names: Names::new(local.clone(), owners.clone()),
+            owners: owners.clone(),
         })
     }
 
@@ -206,7 +209,7 @@ impl Locator {
         for step in [Search::Likely, Search::Listed, Search::All] {
             let wanted = match step {
                 Search::Likely => Vec::from_iter(hint.or_else(|| member.likely_node(&short))),
-                Search::Listed => member.listed_nodes(ShortId::last_digits_of(id.as_uuid())).await,
+                Search::Listed => Vec::from_iter(member.read_or_stale().await.owned.get(&id).and_then(|of| of.place.owner())),
                 Search::All => unasked.clone(),
             };
             let ask = |node| async move { (node, self.describe_on(node, id).await) };
@@ -260,20 +263,15 @@ impl Locator {
         self.describe_on(node, id).await.ok().map(|records| !records.is_empty())
     }
 
-    /// Returns whether a machine's likely node or the directory confirms that it runs on another node.
+    /// Returns whether the log or a machine's likely node confirms that it runs on another node.
     async fn runs_elsewhere(&self, id: MachineId) -> bool {
         let Ok(member) = self.local.member() else { return false };
-        let short = ShortId::from(*id.as_uuid());
-        if let Some(node) = member.likely_node(&short)
-            && self.describe_on(node, id).await.is_ok_and(|records| !records.is_empty())
-        {
-            return true;
+        if let Some(listed) = member.consensus.stale().owned.get(&id) {
+            return matches!(listed.place, Place::On { node, .. } if node != member.node());
         }
 
-        let listed = member.listed_nodes(ShortId::last_digits_of(id.as_uuid())).await;
-        let Some(node) = listed.into_iter().find(|node| *node != member.node()) else { return false };
-        member.remember_location(&short, node);
-        true
+        let Some(node) = member.likely_node(&ShortId::from(*id.as_uuid())) else { return false };
+        self.describe_on(node, id).await.is_ok_and(|records| !records.is_empty())
     }
 
     /// Asks another node for a machine.
@@ -541,22 +539,32 @@ impl Locator {
         self.local.service().machines().known(id).as_ref().map(Machine::record).or(saved)
     }
 
-    /// Explains why no node has a caller's machine, if it was lost with its node.
+    /// Explains why no node has a caller's machine, if the log has its end.
     pub async fn loss_of(&self, caller: &Caller, given: &str) -> Option<OperationError> {
-        let (member, short) = (self.local.member().ok()?, ShortId::parse(given).ok()?);
+        let member = self.local.member().ok()?;
+        let short = ShortId::parse(given).ok().filter(|short| short.last_digits().is_some())?;
         if self.local.service().machines().id_of(given, caller.tenant()).is_ok() {
             return None;
         }
-        let lost = member.ask_voters(DirectoryRequest::FindLost(short.last_digits()?)).await;
-        let machine = lost.into_iter().map(|entry| entry.machine).find(|machine| {
-            short.matches(machine.id.as_uuid()) && machine.tenant.parse().is_ok_and(|tenant| caller.sees(&tenant))
-        })?;
 
-        let mut cause = machine.ended?.detail;
-        if member.consensus.stale().nodes.get(&machine.node?).is_some_and(|node| node.life == Life::Up) {
-            cause.push_str("; the node is up again, without the machine");
+        // A node that has just restarted may not have reported the loss yet.
+        let mut state = member.consensus.stale();
+        let (id, place) = owned::matching(&state, caller, &short).next().map(|(id, listed)| (id, listed.place))?;
+        if let Place::On { node, .. } = place {
+            Box::pin(self.owners.ask_to_report(node, id)).await;
+            state = member.read_or_stale().await;
         }
-        Some(ClusterError::MachineLost { given: given.to_owned(), cause }.into())
+
+        let listed = state.owned.get(&id)?;
+        let (reason, mut detail) = owned::end_of(&state, listed)?;
+        if reason != Reason::NodeLost {
+            return Some(NodeError::Ended { id: given.to_owned(), reason, detail }.into());
+        }
+
+        if state.nodes.get(&listed.place.end()?.node).is_some_and(|node| node.life == Life::Up) {
+            detail.push_str("; the node is up again, without the machine");
+        }
+        Some(ClusterError::MachineLost { given: given.to_owned(), cause: detail }.into())
     }
 
     /// Resolves an ID or ID suffix among the caller's machines on this node.

@@ -349,6 +349,7 @@ impl Moves {
     /// Takes the steps of a move during which the machine still runs.
     async fn begin_leaving(&self, guard: &MachineGuard) -> Result<Leaving, OperationError> {
         let machine = self.local.machine(guard.id())?;
+        self.histories.locator().owners.own(guard).await?;
         let transition = self.local.service().begin(guard, Step::Move)?;
         self.local.until_settled(machine.image).await?;
         self.checkpoints.keep_branch_state(guard.id()).await;

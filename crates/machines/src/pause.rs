@@ -2,10 +2,10 @@
 //!
 //! ```text
 //!  pause    flush its volumes ─▶ stop ─▶ save ─▶ publish them ─▶ a second node saves ─▶ log: Add (taken) ─▶ kill ─▶ log: GiveBack
-//!  resume   log: Take ─▶ verify ─▶ load ─▶ fork under its ID ─▶ log: Remove ─▶ each node deletes its file
+//!  resume   log: Take ─▶ verify ─▶ load ─▶ fork under its ID ─▶ log: Resumed ─▶ each node deletes its file
 //! ```
 //!
-//! While a node has taken a machine, no other node may run it. While it is unknown whether `Add` or `Remove` was committed, the
+//! While a node has taken a machine, no other node may run it. While it is unknown whether `Add` or `Resumed` was committed, the
 //! machine stays stopped.
 //!
 //! The machines of a group take each step together, and each entry of the log is for all of them (decision 112).
@@ -51,7 +51,7 @@ use uuid::Uuid;
 
 use self::watches::Watches;
 use crate::checkpoints::{Checkpoints, checkpoints_of};
-use crate::error::{HistoryError, check_own};
+use crate::error::check_own;
 use crate::fork::{Forks, check_open};
 use crate::locator::{Found, Locator, runs};
 use crate::names::template_name;
@@ -638,10 +638,6 @@ impl Pauses {
             }
 
             let state = self.local.member()?.read().await?;
-            // A node that is checking whether a machine is gone must find it paused.
-            if let Some(contended) = ids.iter().find(|id| !state.restores_of(**id).is_empty()) {
-                return Err(HistoryError::Contended(*contended).into());
-            }
             let group = group_of(&state, id)?;
             let members = Vec::from_iter(group.iter().map(|(record, _)| record.id));
             if members == ids {
@@ -801,7 +797,7 @@ impl Pauses {
     /// node may resume the same machines. So after [`CONFIRM_TIMEOUT`], they are stopped until their resume finishes. Returns those
     /// that could not be stopped.
     async fn confirm(&self, machines: &[Resuming]) -> Result<Vec<(MachineId, NodeError)>, OperationError> {
-        let steps = machines.iter().map(|machine| machine.step(PauseStep::Remove)).collect();
+        let steps = machines.iter().map(|machine| machine.step(PauseStep::Resumed)).collect();
         let mut removing = std::pin::pin!(self.paused.commit_steps_definitely(steps));
         let mut unstopped = Vec::new();
         if let Ok(removed) = tokio::time::timeout(CONFIRM_TIMEOUT, &mut removing).await {
@@ -859,14 +855,7 @@ impl Pauses {
             MachineRequest::List(tenant) => {
                 Ok(self.locator.find_here(tenant.as_ref())?.into_iter().map(|found| found.record).collect())
             }
-            MachineRequest::Locate(id) => {
-                if let Some(machine) = machines.known(id) {
-                    return Ok(vec![machine.record()]);
-                }
-                let _guard = self.local.lock_machine(id).await;
-                let saved = SavedMachine::find(self.local.store(), id).map(|saved| saved.record);
-                Ok(Vec::from_iter(machines.known(id).as_ref().map(Machine::record).or(saved)))
-            }
+            MachineRequest::Report(id) => self.locator.owners.report_on_request(id).await.map(|()| Vec::new()),
             MachineRequest::ForgetEnded(id) => Ok(Vec::from_iter(self.locator.forget_ended_here(id).await)),
             MachineRequest::WatchResume(id, resumer) => self.watches.begin(id, resumer).await.map(|()| Vec::new()),
             MachineRequest::EndWatch(id) => {

@@ -1,34 +1,20 @@
 //! Rollbacks and adoptions. In both, a running machine takes over the ID of another, which is killed only then.
 //!
-//! A restore is the rollback of a machine that no node has any more:
-//!
-//! ```text
-//!  log: Offered to itself ─▶ lock ─▶ ask every node ─▶ read the log again ─▶ fork ─▶ rename ─▶ log: Cancelled, Settled
-//! ```
-//!
-//! The log does not list running machines, so only the nodes can tell that one is gone. All members must respond, including lost
-//! ones, whose machines keep running behind a partition. A node responds under the machine's lock, which the restoring node holds
-//! from before its questions until the machine runs. So of two restores at least one finds the other.
-//!
-//! The nodes do not respond at one instant, and a machine could pass from a node that has yet to respond to one that has. A move
-//! would leave a handover in the log. A pause would leave its record, because no resume begins during the offer.
+//! A restore is the rollback of a machine that no node has any more. Its node first [claims](crate::owners) the machine, which the
+//! log allows only once the machine's end is certain.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use api::Caller;
 use api::wire::{Effect, Event, EventKind, ForkRequest, ForkSource, History, MachineAnswer, RolledBack, Terms, VolumeMount};
 use control::State;
 use control::catalog::names;
 use control::place::Loads;
-use control::state::HandoverStage::{Cancelled, Settled};
-use control::state::{Handover, HistoryStep, ImageKey, Resources};
+use control::state::{ImageKey, Resources};
 use membership::background::run_to_completion;
 use membership::capacity::{Priority, ROOM_TIMEOUT, RoomRequest};
-use membership::peers::{MachineRequest, TRANSFER_TIMEOUT};
-use membership::placing::name_of;
-use membership::{ClusterError, LocalNode, Membership, OperationError, labels};
+use membership::{LocalNode, Membership, OperationError, labels};
 use node::lifecycle::Step;
 use node::registry::Machine;
 use node::settings::Record;
@@ -36,11 +22,9 @@ use node::{MachineGuard, NodeError, Service, ShortId, history};
 use storage::images::Images;
 use storage::saved::SavedMachine;
 use storage::volumes::{Revert, Volumes};
-use tokio::time::Instant;
-use types::{FullName, MachineId, NodeId};
+use types::{FullName, MachineId, Name, NodeId, Tenant};
 use uuid::Uuid;
 
-use crate::POLL_INTERVAL;
 use crate::attachments::{release_detached, written_names};
 use crate::checkpoints::{Checkpoints, Saved, checkpoints_of, find_checkpoint, record_in};
 use crate::claims::claims_of;
@@ -85,11 +69,6 @@ pub(crate) fn replacement_of(machine: &Record, from: ForkSource) -> ForkRequest 
         ..ForkRequest::of(from)
     }
 }
-
-/// Timeout for another node to report whether it has a machine.
-const LOCATE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time that a request waits for its offer to be withdrawn. After that, the withdrawal continues in the background.
-const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The inputs of a restore.
 struct Restore {
@@ -179,7 +158,7 @@ impl Rollbacks {
             check_lineage(id, &machine.history, &saved)?;
             let _name = match machine.is_live() {
                 true => None,
-                false => this.reserve_name(&machine.record()).await?,
+                false => this.reclaim(&guard, &machine.tenant, machine.name.as_ref()).await?,
             };
             let transition = this.local.service().begin(&guard, Step::Replace)?;
             this.checkpoints.keep_branch_state(id).await;
@@ -193,10 +172,18 @@ impl Rollbacks {
         .await
     }
 
-    /// Reserves the name of a machine that is about to run again. Another machine may have taken it since its end.
-    async fn reserve_name(&self, record: &Record) -> Result<Option<Reservation<'_>>, OperationError> {
-        let Some(name) = &record.name else { return Ok(None) };
-        self.locator.names().reserve(&record.tenant, name.as_str()).await.map(Some)
+    /// Claims a machine that is about to run again, and reserves its name. Another machine may have taken that since its end.
+    async fn reclaim(
+        &self,
+        guard: &MachineGuard,
+        tenant: &Tenant,
+        name: Option<&Name>,
+    ) -> Result<Option<Reservation<'_>>, OperationError> {
+        self.locator.owners.claim(guard, tenant, name).await?;
+        match name {
+            Some(name) if self.local.member().is_err() => self.locator.names().reserve(tenant, name.as_str()).await.map(Some),
+            _ => Ok(None),
+        }
     }
 
     /// Replaces a machine with a child of a checkpoint. Returns the machine's effects since the checkpoint.
@@ -279,7 +266,12 @@ impl Rollbacks {
         let (child, node) = self.histories.find_with_history(caller, child).await?;
 
         let this = Arc::clone(self);
-        run_to_completion(async move { this.adopt_from(id, &child, node).await }).await
+        run_to_completion(async move {
+            let adopted = this.adopt_from(id, &child, node).await?;
+            this.locator.owners.report_kills(&[child.id]).await;
+            Ok(adopted)
+        })
+        .await
     }
 
     /// Adopts a child that runs on `node`.
@@ -323,7 +315,7 @@ impl Rollbacks {
         Ok(())
     }
 
-    /// Checks that a machine may adopt a child. Reserves its name if that is necessary, unless `reserved` has it already.
+    /// Checks that a machine may adopt a child, and claims it if it has ended. `reserved` is the result of an earlier check.
     async fn admit_adoption<'a>(
         &'a self,
         guard: &MachineGuard,
@@ -333,8 +325,13 @@ impl Rollbacks {
         let parent = self.local.machine(guard.id())?;
         check_adoption(&parent, child)?;
 
-        let is_name_held = reserved.is_some() || parent.is_live() || parent.name == child.name;
-        if is_name_held { Ok(reserved) } else { self.reserve_name(&parent.record()).await }
+        if reserved.is_some() || parent.is_live() {
+            return Ok(reserved);
+        }
+
+        // A name that the child has passes to the parent only with the adoption.
+        let name = parent.name.as_ref().filter(|_| parent.name != child.name);
+        self.reclaim(guard, &parent.tenant, name).await
     }
 
     /// Adopts a child of this node. `guard` is the parent's, if that is locked before the child.
@@ -430,7 +427,7 @@ impl Rollbacks {
         let target = restore.target.view.id;
         if node == member.node() {
             let this = Arc::clone(self);
-            run_to_completion(async move { this.restore_here(id, target).await }).await?;
+            run_to_completion(async move { Box::pin(this.restore_here(id, target)).await }).await?;
         } else {
             self.histories.send_history_request(node, &HistoryRequest::Restore(id, target)).await?;
         }
@@ -439,29 +436,17 @@ impl Rollbacks {
     }
 
     /// Runs a machine that is gone on this node, from a checkpoint.
-    pub(crate) async fn restore_here(self: &Arc<Self>, id: MachineId, checkpoint: Uuid) -> Result<(), OperationError> {
-        let offer = Uuid::now_v7();
-        let restored = Box::pin(self.offer_and_restore(id, checkpoint, offer)).await;
-        let this = Arc::clone(self);
-        let withdrawing = tokio::spawn(async move {
-            this.histories.commit_history_definitely(HistoryStep::Advance(offer, Cancelled)).await?;
-            this.histories.commit_history_definitely(HistoryStep::Advance(offer, Settled)).await
-        });
-        // The steps are refused if the offer was never committed.
-        if tokio::time::timeout(WITHDRAW_TIMEOUT, withdrawing).await.is_err() {
-            tracing::warn!(machine = %id, "cannot record the end of a rollback; will retry");
-        }
-        restored
-    }
-
-    async fn offer_and_restore(&self, id: MachineId, checkpoint: Uuid, offer: Uuid) -> Result<(), OperationError> {
-        self.histories.commit_history(HistoryStep::Offer { id: offer, machine: id, to: self.local.id() }).await?;
-        self.wait_for_later_offers(id, offer).await?;
+    pub(crate) async fn restore_here(&self, id: MachineId, checkpoint: Uuid) -> Result<(), OperationError> {
+        let member = self.local.member()?;
         let guard = self.local.lock_machine(id).await;
-        self.check_gone(&guard, offer).await?;
-        let state = self.local.member()?.read().await?;
+        if self.local.machine(id).is_ok() || SavedMachine::find(self.local.store(), id).is_some() {
+            return Err(HistoryError::NotGone { id, node: member.name().to_string() }.into());
+        }
+
+        let state = member.read().await?;
         let Restore { record, newest, target } = Restore::of(&state, &self.local.caller(), id, Some(&checkpoint.to_string()))?;
-        let _name = self.reserve_name(&record).await?;
+        self.locator.owners.claim(&guard, &record.tenant, record.name.as_ref()).await?;
+
         let _networks = self.forks.networks.admit_continued(std::slice::from_ref(&record)).await?;
         let reverts = self.prepare_reverts(id, &target).await?;
         let successor = self.fork_checkpoint(&record, &target, false).await?;
@@ -473,54 +458,6 @@ impl Rollbacks {
         self.finish_volumes(&guard, reverts, Vec::new()).await?;
         transition.finish();
         tracing::info!(machine = %id, %checkpoint, "restored");
-        Ok(())
-    }
-
-    /// Waits until `offer` is the only one for a machine. Of several, all but the one with the lowest ID give up.
-    async fn wait_for_later_offers(&self, id: MachineId, offer: Uuid) -> Result<(), OperationError> {
-        let began = Instant::now();
-        loop {
-            let offers = self.local.member()?.read().await?.restores_of(id);
-            if offers == [offer] {
-                return Ok(());
-            }
-            if offers.first() != Some(&offer) || began.elapsed() > TRANSFER_TIMEOUT {
-                return Err(HistoryError::Contended(id).into());
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    /// Checks that no member has a machine, and that it is not paused.
-    async fn check_gone(&self, guard: &MachineGuard, offer: Uuid) -> Result<(), OperationError> {
-        let id = guard.id();
-        let member = self.local.member()?;
-        let before = member.read().await?;
-        let not_gone = |node: NodeId| HistoryError::NotGone { id, node: name_of(&before, node) };
-        if self.local.machine(id).is_ok() || SavedMachine::find(self.local.store(), id).is_some() {
-            return Err(not_gone(member.node()).into());
-        }
-        let others: Vec<NodeId> = before.nodes.keys().copied().filter(|node| *node != member.node()).collect();
-        let ask =
-            |node| async move { (node, self.locator.request_other(node, MachineRequest::Locate(id), LOCATE_TIMEOUT).await) };
-        let mut silent = None;
-        for (node, answer) in futures_util::future::join_all(others.into_iter().map(ask)).await {
-            match answer {
-                Ok(records) if records.is_empty() => {}
-                Ok(_) => return Err(not_gone(node).into()),
-                Err(_) => silent = Some(node),
-            }
-        }
-        if let Some(node) = silent {
-            return Err(HistoryError::MayStillRun { id, node: name_of(&before, node) }.into());
-        }
-        let after = member.read().await?;
-        if before.paused.contains_key(&id) || after.paused.contains_key(&id) {
-            return Err(ClusterError::Paused(id).into());
-        }
-        if moves_of(&before, id) != moves_of(&after, id) || !after.restores_of(id).contains(&offer) {
-            return Err(HistoryError::Contended(id).into());
-        }
         Ok(())
     }
 }
@@ -579,14 +516,4 @@ fn find_by_checkpoints(state: &State, caller: &Caller, given: &str) -> Result<Op
         return Err(NodeError::Ambiguous { given: given.to_owned(), candidates });
     }
     Ok(ids.pop_first())
-}
-
-fn moves_of(state: &State, id: MachineId) -> Vec<Handover> {
-    state
-        .histories
-        .handovers
-        .values()
-        .filter(|handover| handover.machine == id && handover.from != handover.to)
-        .copied()
-        .collect()
 }

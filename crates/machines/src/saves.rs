@@ -17,8 +17,7 @@ use control::State;
 use control::apply::REMEMBERED;
 use control::catalog::names;
 use control::command::Command;
-use control::state::{HandoverStage, HistoryStep, Life, PauseStep};
-use membership::placing::name_of;
+use control::state::{HandoverStage, HistoryStep, PauseStep};
 use membership::{LocalNode, Membership, OperationError};
 use node::lifecycle::Step;
 use node::settings::Record;
@@ -232,18 +231,15 @@ impl Saves {
             recover_writes(self.volumes.local_volumes()?).await?;
         }
 
-        let reserved = match &saved.record.name {
-            Some(name) => self.locator.names().reserve_for(&saved.record.tenant, name.as_str(), Some(id)).await.map(Some),
-            None => Ok(None),
-        };
-        let _name = match reserved {
-            Err(error) if error.api_code() == ErrorCode::NameTaken => {
-                self.report("machine.unnamed", &saved, format!("it continues without its name: {error}"));
-                saved.record.name = None;
-                None
+        if let Some(name) = &saved.record.name {
+            match self.locator.owners.check_name(&saved.record.tenant, name, Some(id)).await {
+                Err(error) if error.api_code() == ErrorCode::NameTaken => {
+                    self.report("machine.unnamed", &saved, format!("it continues without its name: {error}"));
+                    saved.record.name = None;
+                }
+                checked => checked?,
             }
-            reserved => reserved?,
-        };
+        }
 
         let guard = self.local.lock_machine(id).await;
         self.record(&guard, &saved).await?;
@@ -269,15 +265,10 @@ impl Saves {
         }
 
         // While this node was no member, another may have restored the machine from a checkpoint.
-        if !state.restores_of(id).is_empty() {
-            return Err(HistoryError::Contended(id).into());
-        }
-        for restore in state.histories.handovers.values().filter(|other| other.machine == id && other.from == other.to) {
-            if restore.to != saved.node && state.nodes.get(&restore.to).is_some_and(|node| node.life == Life::Lost) {
-                return Err(HistoryError::MayStillRun { id, node: name_of(&state, restore.to) }.into());
-            }
-        }
-        Ok(if self.locator.find_ignoring_saved(id, None).await?.is_some() { Verdict::Superseded } else { Verdict::Continue })
+        let place = self.local.member()?.read().await?.owned.get(&id).map(|listed| listed.place);
+        let is_elsewhere = place.is_some_and(|place| !place.is_open_to(self.local.id()));
+        let runs_here = self.local.machine(id).is_ok_and(|machine| machine.is_live());
+        Ok(if is_elsewhere || runs_here { Verdict::Superseded } else { Verdict::Continue })
     }
 
     /// Cancels the move that a saved machine was in, unless its destination has taken it. Returns the move's last stage, or
@@ -285,7 +276,7 @@ impl Saves {
     async fn end_move(&self, saved: &SavedMachine, state: &State) -> Result<Option<HandoverStage>, OperationError> {
         let id = saved.record.id;
         let mut handovers = state.histories.handovers.iter();
-        let last = handovers.rfind(|(_, other)| other.machine == id && other.from == saved.node && other.from != other.to);
+        let last = handovers.rfind(|(_, other)| other.machine == id && other.from == saved.node);
         let Some((handover_id, handover)) = last else { return Ok(None) };
 
         match handover.stage {

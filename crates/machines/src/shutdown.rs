@@ -3,7 +3,7 @@
 //! ```text
 //!  stop    refuse new machines ─▶ move each machine, or else save it ─▶ wait until the moved memory has left
 //!          ─▶ let tasks finish ─▶ wait until other nodes have its data ─▶ keep voting while they stop too ─▶ pass on leadership
-//!  start   report the losses ─▶ record the saved machines that the log lacks ─▶ resume those that are still in that pause
+//!  start   record the saved machines that the log lacks ─▶ resume those that are still in that pause
 //! ```
 //!
 //! Each wait for the cluster or for a guest gets only a share of the timeout, so that time remains for saving.
@@ -23,7 +23,7 @@ use control::state::{Life, Node, Task};
 use futures_util::{StreamExt, stream};
 use membership::background::supervise;
 use membership::capacity::Phase;
-use membership::directory::StopReport;
+use membership::owned::StopReport;
 use membership::{LocalNode, Membership, OperationError};
 use node::registry::Machine;
 use node::service::volumes::HeldVolumes;
@@ -438,30 +438,9 @@ impl Shutdown {
             let cause = stop.failures.lock().get(id).cloned().unwrap_or_else(|| default_cause.to_owned());
             report.add(&self.local, *id, format!("node {} has stopped without preserving it: {cause}", stop.member.name()));
         }
-        self.store_report(report).await;
-    }
 
-    async fn store_report(&self, report: StopReport) {
         if let Err(error) = self.local.host().work(move |service| report.write(service.images().store())).await {
             tracing::warn!(%error, "cannot store the list of machines that a stop has lost");
-        }
-    }
-
-    /// Tells the voters which machines the last stop has lost.
-    async fn send_report(&self, member: &Membership) {
-        let mut report = StopReport::read(self.local.store());
-        if report.lost.is_empty() {
-            return;
-        }
-
-        // A machine may have been saved after the report was last written.
-        let state = wait_for_registration(member).await;
-        report.lost.retain(|entry| !self.is_saved(&state, entry.machine.id));
-        report.send(member).await;
-
-        // The report may already list the machines of the next shutdown.
-        if !member.capacity.is_closed() {
-            self.store_report(StopReport::default()).await;
         }
     }
 
@@ -471,7 +450,6 @@ impl Shutdown {
         let Ok(member) = self.local.member() else { return };
         let _resuming = DropGuard::new((), |()| self.local.finish_resuming());
         let interrupted = ResumedMachine::all(self.local.store());
-        self.send_report(member).await;
 
         for machine in interrupted {
             self.keep_interrupted(member, &machine).await;
@@ -583,7 +561,7 @@ struct Stop<'a> {
     is_quorum_lost: watch::Sender<bool>,
     /// The last error of each machine for which an attempt has failed.
     failures: Mutex<BTreeMap<MachineId, String>>,
-    /// Losses of earlier stops that no voter has heard of.
+    /// Losses of earlier stops that the log does not have.
     earlier_losses: StopReport,
 }
 

@@ -73,7 +73,7 @@ impl ClusterError {
             Self::Consensus(ConsensusError::Forbidden { .. }) => ErrorCode::NotAVoter,
             Self::Consensus(ConsensusError::Stopped { .. }) => ErrorCode::LogFailed,
             Self::Refused(Refusal::UnknownVolume(_)) => ErrorCode::UnknownVolume,
-            Self::Refused(Refusal::VolumeExists(_)) => ErrorCode::NameTaken,
+            Self::Refused(Refusal::VolumeExists(_) | Refusal::MachineNameTaken { .. }) => ErrorCode::NameTaken,
             Self::Refused(Refusal::VolumeLocked { .. }) | Self::VolumeInUse { .. } | Self::VolumeHeld { .. } => {
                 ErrorCode::VolumeInUse
             }

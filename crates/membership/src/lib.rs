@@ -18,7 +18,7 @@
 //! | [`capacity`] | the capacity lease, which lets this node start machines without the leader |
 //! | [`peers`], [`forward`] | typed calls to other nodes; forwarding of whole HTTP requests |
 //! | [`labels`] | the features that nodes advertise |
-//! | [`directory`], `locate` | the voters' list of all machines; the search for a machine on the other nodes |
+//! | [`owned`], `locate` | the log's list of machines; the search for a machine on the other nodes |
 //! | [`placing`], [`node_names`] | placement queries on the cluster's state; finding a node by its name or ID |
 //! | `local`, [`operation_error`], [`background`] | [`LocalNode`], [`OperationError`] and background tasks, for all services |
 #![forbid(unsafe_code)]
@@ -27,7 +27,6 @@ pub mod background;
 pub mod capacity;
 pub mod carrier;
 pub mod claims;
-pub mod directory;
 mod discovery;
 mod error;
 pub mod files;
@@ -39,6 +38,7 @@ mod local;
 mod locate;
 pub mod node_names;
 pub mod operation_error;
+pub mod owned;
 pub mod peers;
 pub mod placing;
 mod raft_runtime;
@@ -125,8 +125,6 @@ pub struct Membership {
     lent: Mutex<BTreeMap<(NodeId, ImageKey), Instant>>,
     /// The loads of the nodes, and when they were fetched.
     loads: tokio::sync::Mutex<Option<(Arc<Loads>, Instant)>>,
-    /// The machines of all nodes, if this node is a voter.
-    directory: Mutex<directory::Table>,
     /// The node on which each remote machine was last found, by the last digits of its ID.
     locations: Mutex<HashMap<u32, NodeId>>,
 }
@@ -218,7 +216,6 @@ impl Membership {
             template_copies,
             lent: Mutex::default(),
             loads: tokio::sync::Mutex::default(),
-            directory: Mutex::default(),
             locations: Mutex::default(),
         }
     }

@@ -1,10 +1,12 @@
-//! Finds the node of a machine. It is asked for where it was last found or was created, then where the directory has it, and
-//! only then on all nodes.
+//! Finds the node of a machine. It is asked for where it was last found or was created, then where the log has it, and only
+//! then on all nodes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use api::{Caller, ErrorCode};
-use control::state::Life;
+use control::State;
+use control::state::{Life, Place};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use hyper::StatusCode;
@@ -15,7 +17,7 @@ use types::{MachineId, NodeId};
 
 use crate::peers::CallError;
 use crate::placing::name_of;
-use crate::{ClusterError, Membership, peers};
+use crate::{ClusterError, Membership, owned, peers};
 
 /// Timeout for another node to report whether it has a machine.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -23,10 +25,22 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 const AMBIGUITY_TIMEOUT: Duration = Duration::from_millis(250);
 /// Timeout for the node that probably has a machine. It may be silent while the machine has moved away.
 const LIKELY_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout for a read of the log. It is short because lookups must also work without a quorum.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of remembered locations.
 const LOCATIONS_MAX: usize = 100_000;
 
 impl Membership {
+    /// Returns an up-to-date state, or the local replica if there is no quorum.
+    pub async fn read_or_stale(&self) -> Arc<State> {
+        if self.consensus.leader().is_some()
+            && let Ok(state) = self.consensus.read(self.timing.stretch(READ_TIMEOUT)).await
+        {
+            return state;
+        }
+        self.consensus.stale()
+    }
+
     /// Returns the other node on which a machine was last found, or else the one that has created it, if that node is up.
     #[must_use]
     pub fn likely_node(&self, machine: &ShortId) -> Option<NodeId> {
@@ -55,23 +69,37 @@ impl Membership {
     /// node has saved the machine in a stop, and [`ClusterError::MachineUnreachable`] if a node has not responded.
     pub async fn locate(&self, machine: &str, caller: &Caller) -> Result<Option<NodeId>, ClusterError> {
         // Fewer than eight digits may well match on several nodes.
-        let Some((short, digits)) = ShortId::parse(machine).ok().and_then(|short| Some((short.clone(), short.last_digits()?)))
-        else {
+        let Some(short) = ShortId::parse(machine).ok().filter(|short| short.last_digits().is_some()) else {
             return self.locate_among(self.others(), machine, caller, TIMEOUT).await;
         };
         let likely = Vec::from_iter(self.likely_node(&short));
         let mut found = self.locate_among(likely, machine, caller, LIKELY_TIMEOUT).await.unwrap_or_default();
         if found.is_none() {
-            let (mut listed, others) = (self.listed_nodes(digits).await, self.others());
-            listed.retain(|node| others.contains(node));
-            found = match self.locate_among(listed, machine, caller, TIMEOUT).await {
-                Ok(None) | Err(ClusterError::MachineUnrecorded { .. }) => {
-                    self.locate_among(others, machine, caller, TIMEOUT).await?
-                }
-                found => found?,
-            };
+            found = self.locate_by_log(machine, &short, caller).await?;
         }
         Ok(found.inspect(|node| self.remember_location(&short, *node)))
+    }
+
+    async fn locate_by_log(&self, machine: &str, short: &ShortId, caller: &Caller) -> Result<Option<NodeId>, ClusterError> {
+        let state = self.read_or_stale().await;
+        let places = Vec::from_iter(owned::matching(&state, caller, short).map(|(_, listed)| listed.place));
+        let has_ended = !places.is_empty() && places.iter().all(|place| place.end().is_some_and(|end| end.is_certain));
+
+        let is_on = |place: &Place, node: NodeId| place.owner().or(place.end().map(|end| end.node)) == Some(node);
+        let mut listed = self.others();
+        listed.retain(|node| places.iter().any(|place| is_on(place, *node)));
+
+        // The machine may have moved since, or may not be listed.
+        let found = match self.locate_among(listed, machine, caller, TIMEOUT).await {
+            Ok(None) | Err(ClusterError::MachineUnrecorded { .. }) => {
+                self.locate_among(self.others(), machine, caller, TIMEOUT).await
+            }
+            found => found,
+        };
+        match found {
+            Err(ClusterError::MachineUnreachable { .. }) if has_ended => Ok(None),
+            found => found,
+        }
     }
 
     async fn locate_among(

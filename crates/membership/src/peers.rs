@@ -58,8 +58,8 @@ pub enum MachineRequest {
     Decided(MachineId, ImageKey),
     /// List the machines that the receiver is resuming.
     ListResuming,
-    /// Describe this machine if the receiver has it, even as an ended one, or gets it by an operation in progress.
-    Locate(MachineId),
+    /// Tell the log now if this machine, which the receiver owns, has ended.
+    Report(MachineId),
     /// Forget this machine if it has ended on the receiver, because it is being restored. Describe it otherwise.
     ForgetEnded(MachineId),
     /// Respond once the receiver's replica has all committed log entries. The receiver must read log format 7.

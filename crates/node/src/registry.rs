@@ -90,6 +90,11 @@ impl Registry {
         self.locks.acquire(id).await
     }
 
+    /// Returns whether an operation holds a machine's lock or waits for it.
+    pub(crate) fn is_locked(&self, id: MachineId) -> bool {
+        self.locks.is_in_use(id)
+    }
+
     /// Marks machines as about to be forked.
     pub fn starting(&self, ids: &[MachineId]) {
         self.lock().starting.extend(ids.iter().map(|id| (*id, None)));
@@ -273,6 +278,11 @@ impl Registry {
     #[must_use]
     pub fn machines(&self) -> Vec<Machine> {
         self.lock().machines.values().cloned().collect()
+    }
+
+    /// Returns what `read` makes of each machine, oldest first, without copying the machines.
+    pub(crate) fn select<T>(&self, read: impl Fn(&Machine) -> Option<T>) -> Vec<T> {
+        self.lock().machines.values().filter_map(read).collect()
     }
 
     /// Returns the running and ended machines that have a name.

@@ -18,9 +18,7 @@ use jobs::payload::PAYLOAD_BYTES_MAX;
 use machines::backups::StageRequest;
 use machines::groups::CopyRequest;
 use machines::history::HistoryRequest;
-use machines::names::{NameRequest, NameUses};
 use machines::networks::{NetworkRequest, NetworkUses};
-use membership::directory::{DirectoryRequest, DirectoryResponse};
 use membership::forward::Forwarded;
 use membership::peers::MachineRequest;
 use storage::bucket::UnusedRequest;
@@ -146,15 +144,6 @@ pub(crate) async fn events(Shared(app): Shared<App>, JsonBody(range): JsonBody<R
     Json(app.services().events.local_events(&range).await)
 }
 
-/// Records or looks up machines in this voter's directory.
-pub(crate) async fn directory(
-    Shared(app): Shared<App>,
-    Extension(from): Extension<Forwarded>,
-    JsonBody(request): JsonBody<DirectoryRequest>,
-) -> Result<Json<DirectoryResponse>, ApiError> {
-    Ok(Json(app.services().nodes.serve_directory(from.node, request)?))
-}
-
 /// Stores or reads this voter's copies of other nodes' usage.
 pub(crate) async fn usage_copies(
     Shared(app): Shared<App>,
@@ -190,11 +179,6 @@ pub(crate) async fn unused_in_bucket(
     LargeJsonBody(request, _permit): LargeJsonBody<UnusedRequest>,
 ) -> Result<Json<String>, ApiError> {
     Ok(Json(app.services().bucket.unused_in_bucket(request).await?))
-}
-
-/// Returns this node's uses of a machine's name.
-pub(crate) async fn names(Shared(app): Shared<App>, JsonBody(request): JsonBody<NameRequest>) -> Json<NameUses> {
-    Json(app.services().locator.names().serve(request))
 }
 
 /// Returns this node's uses of private networks.

@@ -1,6 +1,6 @@
 //! Body of the fuzz target for the notes in a store.
 
-use membership::directory::Entry;
+use membership::owned::Entry;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

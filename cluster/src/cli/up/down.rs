@@ -8,7 +8,7 @@ use api::client::{Client, Target};
 use api::wire::Machine;
 use clap::Args;
 use futures_util::future::join_all;
-use membership::directory::lost_at_last_stop;
+use membership::owned::lost_at_last_stop;
 use serde::Serialize;
 use server::daemon::StopRequest;
 

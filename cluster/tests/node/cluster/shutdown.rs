@@ -142,7 +142,7 @@ fn real_stop_preserves_by_priority_and_keeps_its_timeout() {
     assert!(lines.contains("timed out while moving and pausing") && lines.contains("could not preserve"), "{lines}");
 
     // The only voter has restarted, and still names the losses and their cause.
-    let lost = membership::directory::lost_at_last_stop(&cluster.directory(0).join("data")).unwrap();
+    let lost = membership::owned::lost_at_last_stop(&cluster.directory(0).join("data")).unwrap();
     let last = lost.last().expect("a machine was lost").id.to_string();
     cluster.start(0);
     let node = cluster.node(0);
@@ -200,7 +200,7 @@ fn real_full_store_and_corrupt_note_are_reported() {
     cluster.wait_for_nodes(1, 1);
     let lost = fork(cluster.node(0));
     stop(&mut cluster, 0);
-    let report = membership::directory::lost_at_last_stop(&cluster.directory(0).join("data")).unwrap();
+    let report = membership::owned::lost_at_last_stop(&cluster.directory(0).join("data")).unwrap();
     assert!(report.len() == 1 && report[0].id.to_string() == lost, "{report:?}");
     assert!(report[0].ended.as_ref().unwrap().detail.contains("store"), "{report:?}");
 

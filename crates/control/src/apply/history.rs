@@ -6,7 +6,7 @@ use std::time::Duration;
 use types::{FullName, NodeId, Tenant};
 use uuid::Uuid;
 
-use super::CommandResult;
+use super::{CommandResult, owned};
 use crate::catalog::names;
 use crate::clock::Tick;
 use crate::command::{CommandResponse, NewCheckpoint, Refusal};
@@ -64,6 +64,11 @@ pub(super) fn add_checkpoint(state: &mut State, node: NodeId, image: &ImageKey, 
     let FullName { tenant, name } = names::checkpoint(&image.tenant, id);
     super::images::put_template(state, &tenant, &name, image.digest)?;
 
+    // A backup stages its images under no real machine.
+    if *machine.as_uuid() != id {
+        owned::own(state, machine, &tenant, node);
+    }
+
     // These go first, or the limits would drop the oldest checkpoint, which may be one to keep.
     for old in dropped {
         step(state, node, &HistoryStep::RemoveCheckpoint(old))?;
@@ -84,8 +89,15 @@ fn advance(state: &mut State, node: NodeId, id: Uuid, stage: HandoverStage) -> R
     if !is_allowed {
         return Err(Refusal::HandoverDecided);
     }
-    if (handover.stage, stage) == (Taken, Cancelled) {
-        super::volumes::return_locks(state, handover);
+
+    let Handover { machine, from, to, .. } = handover;
+    match (handover.stage, stage) {
+        (Offered, Taken) => owned::hand_over(state, machine, from, to)?,
+        (Taken, Cancelled) => {
+            owned::hand_back(state, machine, from, to)?;
+            super::volumes::return_locks(state, handover);
+        }
+        _ => {}
     }
     Arc::make_mut(&mut state.histories.handovers).insert(id, Handover { stage, ..handover });
     Ok(())

@@ -6,6 +6,7 @@ mod history;
 mod images;
 mod jobs;
 mod nodes;
+mod owned;
 mod paused;
 mod pools;
 mod records;
@@ -105,6 +106,9 @@ fn execute(state: &mut State, command: &Command) -> CommandResult {
             images::add(state, key, facts, *node, *incarnation)?;
             history::add_checkpoint(state, *node, key, checkpoint)
         }),
+        Command::Transfer { node, incarnation, transfers } => {
+            all_or_none(state, transfers, |state, transfer| owned::transfer(state, *node, *incarnation, transfer))
+        }
         Command::Replace { old, new, proven } => {
             nodes::replace(state, *old, (*new, *proven)).inspect(|_| volumes::hand_over(state, *old, Some(*new)))
         }
@@ -210,6 +214,7 @@ fn advance(state: &mut State, at: Tick) {
         });
     }
     history::expire(&mut state.histories, now);
+    owned::expire(state);
     state.tokens.retain(|_, token| token.until > now);
     state.users.retain(|_, user| user.until.is_none_or(|until| until > now));
     let is_old = |at: Tick| now - at >= REMEMBERED;

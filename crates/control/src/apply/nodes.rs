@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use types::{Digest, Epoch, Guard, Name, NodeId, Reason};
 
-use super::{CommandResult, TOKEN_TERM, tasks};
+use super::{CommandResult, TOKEN_TERM, owned, tasks};
 use crate::command::{CommandResponse, Refusal};
 use crate::state::format::WITH_CATALOG;
 use crate::state::{
-    CapacityLease, Hold, Holder, ImageFacts, ImageKey, Life, Node, NodeFacts, Replaced, Resources, Role, State, Token, Worker,
+    CapacityLease, Cause, Hold, Holder, ImageFacts, ImageKey, Life, Node, NodeFacts, Replaced, Resources, Role, State, Token,
+    Worker,
 };
 
 /// Maximum duration of a capacity lease.
@@ -63,6 +64,7 @@ pub(super) fn register(
         local: Resources::default(),
     };
     state.nodes.insert(id, node);
+    owned::migrate(state, id);
     for (key, facts) in images {
         let epoch = state.next_epoch();
         // Do not re-add images that the cluster has removed in the meantime: the node will drop them.
@@ -137,6 +139,7 @@ pub(super) fn give_up(state: &mut State, id: NodeId, incarnation: u64) -> Comman
     if node.life == Life::Suspect {
         node.life = Life::Lost;
         clear_assignments(state, id);
+        owned::lose_all(state, id, Cause::Silence);
     }
     Ok(CommandResponse::Done)
 }
@@ -150,6 +153,7 @@ pub(super) fn revoke(state: &mut State, id: NodeId) -> CommandResult {
     // Record the revocation even if the node is unknown, because the node may be about to join.
     state.revoked.insert(id);
     clear_assignments(state, id);
+    owned::lose_all(state, id, Cause::Departure);
     state.nodes.remove(&id);
     state.pools.workers.remove(&id);
     // Start a new epoch, so that all read permissions of the revoked node belong to earlier epochs.
@@ -215,6 +219,7 @@ pub(super) fn remove(state: &mut State, id: NodeId) -> CommandResult {
         let has_expired = node.life == Life::Lost;
         state.pools.workers.insert(id, Worker { has_expired, ..worker });
     }
+    owned::lose_all(state, id, Cause::Departure);
     state.nodes.remove(&id);
     state.removed.insert(id, last);
     Ok(CommandResponse::Done)

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use types::{MachineId, NodeId};
 
-use super::CommandResult;
+use super::{CommandResult, owned};
 use crate::command::{CommandResponse, Refusal};
 use crate::state::{ImageKey, Life, PauseStep, Paused, State};
 
@@ -30,6 +30,8 @@ pub(super) fn step(state: &mut State, machine: MachineId, image: &ImageKey, node
             if state.paused.len() >= PAUSED_MAX || bytes >= RECORD_BYTES_MAX {
                 return Err(Refusal::TooManyPaused(state.paused.len()));
             }
+
+            owned::pause(state, machine, &image.tenant, record, node)?;
             Paused { image: image.clone(), copies: copies.clone(), record: record.clone(), taken }
         }
         PauseStep::Take => Paused { taken, ..known()? },
@@ -40,13 +42,19 @@ pub(super) fn step(state: &mut State, machine: MachineId, image: &ImageKey, node
             paused.copies.push(*to);
             paused
         }
-        PauseStep::Remove => {
+        PauseStep::Remove | PauseStep::Resumed => {
             known()?;
             // A node that resumes a machine has its locks. After a kill all writes are published, so their node need not return.
             for volume in state.volumes.named.values_mut() {
                 volume.writer.take_if(|writer| writer.machine == machine && writer.node != node);
             }
+
             state.paused.remove(&machine);
+            if *step == PauseStep::Resumed {
+                owned::resume(state, machine, node);
+            } else {
+                state.owned.remove(&machine);
+            }
             return Ok(CommandResponse::Done);
         }
     };

@@ -62,6 +62,10 @@ impl fmt::Display for Command {
             Self::Checkpoint { node, key, checkpoint, .. } => {
                 write!(f, "checkpoint {} with image {key}, by node {node}", checkpoint.id)
             }
+            Self::Transfer { node, transfers, .. } => {
+                write!(f, "owners, by node {node}:")?;
+                transfers.iter().try_for_each(|transfer| write!(f, " {} {:?}", transfer.machine, transfer.to))
+            }
             Self::Volume { tenant, node, step } => write!(f, "volumes of {tenant}, by node {node}: {step:?}"),
             Self::History { node, step } => write!(f, "histories, by node {node}: {step:?}"),
             Self::Catalog { step: super::CatalogStep::AddJob(job, _), .. } => write!(f, "job {job} is restored"),

@@ -14,7 +14,7 @@ pub use refusal::Refusal;
 use crate::clock::Tick;
 use crate::state::{
     HistoryStep, ImageFacts, ImageKey, Job, JobId, JobSpec, NodeFacts, Outcome, Output, OutputGroup, PauseStep, PoolStep,
-    Resources, Rights, Role, TenantStep, VolumeStep,
+    Resources, Rights, Role, TenantStep, Transfer, VolumeStep,
 };
 
 /// One entry of the log.
@@ -318,6 +318,15 @@ pub enum Command {
         /// The checkpoint.
         checkpoint: NewCheckpoint,
     },
+    /// Changes the owners of machines: of all, or of none. Format 9.
+    Transfer {
+        /// The node that has the machines, or takes them.
+        node: NodeId,
+        /// The node's incarnation.
+        incarnation: u64,
+        /// The changes.
+        transfers: Vec<Transfer>,
+    },
 }
 
 /// The record of a new checkpoint.
@@ -443,6 +452,7 @@ impl Command {
             | Self::PauseGroup { node, .. }
             | Self::MoveGroup { node, .. }
             | Self::Checkpoint { node, .. }
+            | Self::Transfer { node, .. }
             | Self::Volume { node, .. }
             | Self::History { node, .. }
             | Self::Catalog { node, .. }

@@ -109,6 +109,14 @@ pub enum Refusal {
     RecordChanged,
     #[error("the tenant's records would exceed {0} MiB")]
     RecordsTooLarge(u64),
+    #[error("machine {0} has changed its owner in the meantime")]
+    OwnerChanged(MachineId),
+    #[error("machine {0} is paused, or belongs to another node")]
+    OwnedElsewhere(MachineId),
+    #[error("the name {name} is taken by machine {machine}")]
+    MachineNameTaken { name: Name, machine: MachineId },
+    #[error("the cluster has reached its limit for machines that it keeps track of ({0} are listed)")]
+    TooManyOwned(usize),
 }
 
 impl Refusal {
@@ -155,7 +163,10 @@ impl Refusal {
             Self::UnknownUser(_) => "`farfork user ls` lists users",
             Self::NoTenant => "specify a tenant: farfork user add NAME --tenant default",
             Self::NotPaused(_) => "`farfork ls --paused` lists paused machines",
-            Self::Taken { .. } | Self::VolumeChanged | Self::HandoverDecided => "retry shortly",
+            Self::Taken { .. } | Self::VolumeChanged | Self::HandoverDecided | Self::OwnerChanged(_) => "retry shortly",
+            Self::OwnedElsewhere(_) => "`farfork show ID` prints the machine's state",
+            Self::MachineNameTaken { .. } => "choose another name, or remove that machine with `farfork rm`",
+            Self::TooManyOwned(_) => "remove machines that are no longer needed (farfork rm)",
             Self::TooManyClaims(_) => "claim fewer effects, or wait for claims to expire, which they do after 30 days",
             Self::NotClaimed => "record a result only in the machine whose claim has succeeded",
             Self::OtherResult => "a result is recorded once; use a new key for a new effect",

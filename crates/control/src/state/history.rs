@@ -122,7 +122,7 @@ pub enum HistoryStep {
     Claim { key: ClaimKey, request: Uuid, machine: MachineId },
     /// Records the result of the claim that `request` has won, unless it has one.
     Resolve { key: ClaimKey, request: Uuid, result: Secret },
-    /// Offers one of the node's machines to another node, or a machine that it is about to restore to itself.
+    /// Offers a machine that the node owns to another node.
     Offer { id: Uuid, machine: MachineId, to: NodeId },
     /// Moves a handover to a stage.
     Advance(Uuid, HandoverStage),
@@ -195,19 +195,6 @@ impl State {
             HandoverStage::Taken if self.has_destination(handover) => None,
             HandoverStage::Taken | HandoverStage::Started | HandoverStage::Settled => Some(false),
         }
-    }
-
-    /// Returns the IDs of the offers that nodes have made to themselves in order to restore a machine from a checkpoint, in
-    /// ascending order. An offer lapses when its node restarts or is declared lost.
-    #[must_use]
-    pub fn restores_of(&self, machine: MachineId) -> Vec<Uuid> {
-        let is_restore = |of: &Handover| of.machine == machine && of.from == of.to && of.stage == HandoverStage::Offered;
-        self.histories
-            .handovers
-            .iter()
-            .filter(|(_, of)| is_restore(of) && self.has_destination(of))
-            .map(|(id, _)| *id)
-            .collect()
     }
 
     /// Returns the number of machines that have left a node, and still read their memory from it.

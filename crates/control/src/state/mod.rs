@@ -6,6 +6,7 @@ pub mod image;
 mod indexes;
 pub mod job;
 pub mod node;
+pub mod owned;
 pub mod paused;
 pub mod pool;
 pub mod record;
@@ -31,7 +32,8 @@ pub use image::{Hold, Holder, Image, ImageFacts, ImageKey};
 pub use indexes::{Images, Jobs, Keys, Templates};
 pub use job::{About, Job, JobId, JobSpec, OutputGroup, Spread, Work};
 pub use node::{CapacityLease, Life, Node, NodeFacts, Replaced, Resources, Role, Token};
-pub use paused::{PauseStep, Paused, PausedMachines};
+pub use owned::{Cause, Description, End, Owned, OwnedMachines, Place, Target, Transfer};
+pub use paused::{NAME_LABEL, PauseStep, Paused, PausedMachines};
 pub use pool::{Pool, PoolStep, Pools, Worker};
 pub use record::{RecordChange, Records};
 pub use sketch::Sketch;
@@ -95,6 +97,9 @@ pub struct State {
     /// Values that clients share.
     #[serde(skip)]
     pub records: Records,
+    /// The machines that have an owner, are paused, or have ended lately.
+    #[serde(skip)]
+    pub owned: OwnedMachines,
 }
 
 /// The cached response to a request with an idempotency key.

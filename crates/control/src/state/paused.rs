@@ -8,6 +8,9 @@ use types::{MachineId, NodeId, Secret};
 
 use super::{ImageKey, Life, State};
 
+/// Label that encodes a machine's name in stored records and between nodes.
+pub const NAME_LABEL: &str = "farfork.name";
+
 /// All paused machines. Entries are reference-counted because the cluster's state is cloned often.
 pub type PausedMachines = BTreeMap<MachineId, Arc<Paused>>;
 
@@ -27,7 +30,7 @@ pub struct Paused {
 /// A change to the cluster's record of a paused machine.
 ///
 /// ```text
-///  runs ── Add ──▶ taken ── GiveBack ──▶ paused ── Take ──▶ taken ── Remove ──▶ runs
+///  runs ── Add ──▶ taken ── GiveBack ──▶ paused ── Take ──▶ taken ── Resumed ──▶ runs
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PauseStep {
@@ -42,10 +45,12 @@ pub enum PauseStep {
     Take,
     /// The node releases its claim on the machine. The machine is not running there, and stays paused.
     GiveBack,
-    /// Removes the record: the machine was resumed or killed.
+    /// Removes the record: the machine was killed. Before log format 9, it may also have been resumed.
     Remove,
     /// Records that the given node has also stored a copy of the machine's image.
     Copied(NodeId),
+    /// Removes the record: the node runs the machine, and is its owner.
+    Resumed,
 }
 
 impl State {

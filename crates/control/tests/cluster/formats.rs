@@ -17,6 +17,7 @@ fn encode_as(state: &State, format: u8) -> Vec<u8> {
         to_vec(&(&state.output_copies, &state.recovered_by, &state.pools, &state.records)),
         to_vec(&(&state.volumes.checkpointed, &state.tenants.submit_builds)),
         Ok(Vec::new()),
+        to_vec(&state.owned),
     ]
     .map(Result::unwrap);
 

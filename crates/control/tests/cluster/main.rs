@@ -6,6 +6,7 @@ mod formats;
 mod history;
 mod jobs;
 mod load;
+mod owned;
 mod paused;
 mod places;
 mod pools;

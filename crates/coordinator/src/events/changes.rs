@@ -6,7 +6,7 @@ use control::catalog::Kind;
 use control::state::{Life, Node};
 use types::{FullName, Name, NodeId, Tenant};
 
-/// Returns the events of nodes, templates and jobs that lead from one state to another.
+/// Returns the events of nodes, templates, jobs and lost machines that lead from one state to another.
 pub(super) fn between(old: &State, new: &State) -> Vec<ClusterEvent> {
     let mut events = Vec::new();
     let of_node = |kind, id: &NodeId, node: &Node| ClusterEvent {
@@ -50,6 +50,7 @@ pub(super) fn between(old: &State, new: &State) -> Vec<ClusterEvent> {
             events.push(ClusterEvent { reason, ..of_job("job.finished", message) });
         }
     }
+    events.extend(membership::owned::events(old, new));
     events
 }
 

@@ -21,14 +21,13 @@ use hyper::{Request, Response};
 use jobs::service::Jobs;
 use machines::fork::check_amounts;
 use machines::moves::Moves;
-use membership::directory::{DirectoryRequest, DirectoryResponse, Entry};
 use membership::forward::{Body, Forwarded, Lane};
 use membership::placing::name_of;
 use membership::token::JoinToken;
 use membership::{ClusterError, LocalNode, Membership, OperationError, node_names, peers};
 use node::{NodeError, ShortId};
 use tokio::time::Instant;
-use types::{Digest, FullName, Name, NodeId};
+use types::{Digest, FullName, MachineId, Name, NodeId};
 use uuid::Uuid;
 
 use drain::{lost_outputs, waits_for_in_state};
@@ -166,12 +165,10 @@ impl Nodes {
             Change::Remove => Command::Remove { node },
         };
         let leaves = matches!(change, Change::Revoke | Change::Remove);
-        let machines = if leaves { member.ask_voters(DirectoryRequest::OfNode(node)).await } else { Vec::new() };
+        let machines = if leaves { Vec::from_iter(member.consensus.stale().owned.of_node(node)) } else { Vec::new() };
         let Err(error) = propose_change(member, command).await else {
             let outputs = if leaves { lost_outputs(&member.consensus.stale(), node) } else { Vec::new() };
-            // A node that is up can be removed only once its machines have ended, which it may not have reported yet.
-            let is_lost = |entry: &&Entry| change == Change::Revoke || entry.machine.ended.is_some();
-            return Ok(describe_lost(machines.iter().filter(is_lost).collect()).into_iter().chain(outputs).collect());
+            return Ok(describe_lost(&machines).into_iter().chain(outputs).collect());
         };
         // The cluster has one refusal for a volume's writer and for its only copy.
         let is_for_volume = matches!(error, ClusterError::Refused(Refusal::HasVolume { .. }));
@@ -331,14 +328,6 @@ impl Nodes {
         Ok(node.filter(|node| *node != self.local.id()))
     }
 
-    /// Responds to a request of the member `from` about the directory of machines.
-    ///
-    /// # Errors
-    /// [`OperationError`] if this node is not in a cluster.
-    pub fn serve_directory(&self, from: NodeId, request: DirectoryRequest) -> Result<DirectoryResponse, OperationError> {
-        Ok(self.local.member()?.serve_directory(from, request))
-    }
-
     /// Forwards an API request to another member, on behalf of the caller.
     ///
     /// # Errors
@@ -381,9 +370,9 @@ async fn propose_change(member: &Membership, command: Command) -> Result<(), Clu
 }
 
 /// Names the machines that were lost with a node, if there are any.
-fn describe_lost(machines: Vec<&Entry>) -> Option<String> {
+fn describe_lost(machines: &[MachineId]) -> Option<String> {
     const NAMED_MAX: usize = 20;
-    let ids: Vec<String> = machines.iter().take(NAMED_MAX).map(|entry| entry.machine.id.to_string()).collect();
+    let ids: Vec<String> = machines.iter().take(NAMED_MAX).map(ToString::to_string).collect();
     let more = if machines.len() > NAMED_MAX { format!(" and {} more", machines.len() - NAMED_MAX) } else { String::new() };
     (!ids.is_empty()).then(|| format!("machines lost with the node: {}{more}; see `farfork ls --all`", ids.join(", ")))
 }

@@ -53,7 +53,24 @@ impl Forks {
         }
 
         let volumes = spec.settings.opened_volumes();
-        self.run_first_steps(&steps, volumes, self.reserve_and_start(spec).await?).await
+        let name = spec.settings.name.clone();
+        let answer = self.reserve_and_start(spec).await?;
+        self.claim_name(&answer, name.as_ref()).await?;
+        self.run_first_steps(&steps, volumes, answer).await
+    }
+
+    /// Claims a new child under its name, or kills it. The claim follows the fork, because a spare child has its ID already.
+    async fn claim_name(&self, answer: &ForkAnswer, name: Option<&Name>) -> Result<(), OperationError> {
+        let (Some(child), Some(_)) = (answer.children.first(), name) else { return Ok(()) };
+        let guard = self.local.lock_machine(child.id).await;
+        let tenant = self.local.machine(child.id)?.tenant;
+
+        let claimed = Box::pin(self.locator.owners.claim(&guard, &tenant, name)).await;
+        if claimed.is_err() {
+            self.kill_children(vec![child.id], "the child cannot have its name").await;
+            self.local.service().machines().forget_ended(&guard);
+        }
+        claimed
     }
 
     /// Starts children on behalf of another node, and runs the request's program in them. Kills the children if the requester
@@ -130,7 +147,10 @@ impl Forks {
             Ok(self.try_lease(member, &spec).await?)
         };
         match starting.await {
-            Ok(Some(answer)) => self.run_first_steps(&steps, Vec::new(), with_node(answer, member.node())).await.map(Some),
+            Ok(Some(answer)) => {
+                self.claim_name(&answer, spec.settings.name.as_ref()).await?;
+                self.run_first_steps(&steps, Vec::new(), with_node(answer, member.node())).await.map(Some)
+            }
             Ok(None) => Ok(None),
             // No child was started: the image has just been dropped, or its digest matched another tenant's image. Any other
             // error may have occurred after the child ran, so the fork must not be retried.

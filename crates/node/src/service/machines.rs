@@ -97,10 +97,23 @@ impl Machines {
         *self.node.lock() = node;
     }
 
-    /// Returns the running machines that are not tasks of jobs.
+    /// Returns what `read` makes of each running or ended machine, oldest first. It must not block.
+    pub fn select<T>(&self, read: impl Fn(&Machine) -> Option<T>) -> Vec<T> {
+        self.registry.select(read)
+    }
+
+    /// Returns whether an operation holds a machine's lock or waits for it.
     #[must_use]
-    pub fn running_ids(&self) -> Vec<MachineId> {
-        self.registry.claims().into_iter().filter(|(.., is_task)| !is_task).map(|(id, ..)| id).collect()
+    pub fn is_locked(&self, id: MachineId) -> bool {
+        self.registry.is_locked(id)
+    }
+
+    /// Takes a running machine's name away.
+    ///
+    /// # Errors
+    /// [`NodeError`] if there is no such machine.
+    pub fn clear_name(&self, guard: &MachineGuard) -> Result<(), NodeError> {
+        self.registry.change(guard, |machine| machine.name = None)
     }
 
     /// Stops the reaper thread.

@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use api::Caller;
 use api::wire::{UsageQuery, UsageRow};
+use control::state::Life;
 use futures_util::future::join_all;
 use jiff::civil::Date;
 use membership::peers::{Call, Message};
@@ -88,7 +89,7 @@ impl Copies {
             // An empty day tells the voters that nothing is missing.
             days.insert(today(), SystemTime::UNIX_EPOCH);
         }
-        let voters = member.directory_nodes();
+        let voters = live_voters(member);
         sent.retain(|voter, _| voters.contains(voter));
         voters.iter().for_each(|voter| _ = sent.entry(*voter).or_default());
         let others = sent.iter_mut().filter(|((voter, _), _)| *voter != member.node());
@@ -115,7 +116,7 @@ impl Copies {
             }
         };
         let mut requests = Vec::new();
-        for (voter, _) in member.directory_nodes() {
+        for (voter, _) in live_voters(member) {
             requests.extend(nodes.chunks(NODES_MAX).map(|some| ask(voter, some)));
         }
         let responses = join_all(requests).await;
@@ -205,4 +206,11 @@ async fn send_days(
         stored.insert(date, changed);
     }
     Ok(())
+}
+
+/// Returns the voters that are up, each with its incarnation.
+pub(super) fn live_voters(member: &Membership) -> Vec<(NodeId, u64)> {
+    let state = member.consensus.stale();
+    let voters = member.consensus.voters().into_iter().filter_map(|voter| Some((voter, state.nodes.get(&voter)?)));
+    voters.filter(|(_, node)| node.life == Life::Up).map(|(voter, node)| (voter, node.incarnation)).collect()
 }

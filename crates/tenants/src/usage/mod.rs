@@ -22,7 +22,7 @@ use api::{Caller, ErrorCode};
 use control::State;
 use jiff::civil::Date;
 use membership::background::supervise;
-use membership::directory::DirectoryRequest;
+use membership::owned::{self, Entry};
 use membership::{ClusterError, LocalNode, Membership, OperationError, peers};
 use node::registry::Metered;
 use parking_lot::Mutex;
@@ -97,9 +97,9 @@ impl Metering {
         let (Ok(member), Some((days, copies))) = (self.local.member(), self.files.get()) else { return };
         let mut backoff = Backoff::new(COPY_RETRY_DELAY, FLUSH_INTERVAL);
         loop {
-            let voters = member.directory_nodes();
+            let voters = copies::live_voters(member);
             let voters_change = async {
-                while member.directory_nodes() == voters {
+                while copies::live_voters(member) == voters {
                     tokio::time::sleep(COPY_RETRY_DELAY).await;
                 }
             };
@@ -187,7 +187,9 @@ impl Metering {
         let Some((_, copies)) = self.files.get().filter(|_| !absent.is_empty()) else { return absent };
         let query = UsageQuery { tenant: rows.tenant.as_ref().map(ToString::to_string), ..query };
         let (found, failed_voters) = copies.find(member, &absent, &query).await;
-        for entry in member.ask_voters(DirectoryRequest::Lost(rows.tenant.clone())).await {
+        let tenant = rows.tenant.clone();
+        let ended = owned::ended(&state, tenant.as_ref()).filter_map(|(_, listed)| Entry::decode(&state, listed));
+        for entry in ended.filter(Entry::is_lost) {
             // A node that responds has counted its lost machines itself.
             if let Some(node) = entry.machine.node.filter(|node| absent.contains(node)) {
                 rows.add_lost(&entry, found.get(&node).map_or(0, |copy| copy.until_unix_ms));

@@ -7,7 +7,7 @@ use api::wire::{UsageQuery, UsageRow};
 use api::{Caller, ErrorCode};
 use jiff::civil::Date;
 use membership::OperationError;
-use membership::directory::Entry;
+use membership::owned::Entry;
 use node::registry::{Metered, Totals};
 use types::Tenant;
 

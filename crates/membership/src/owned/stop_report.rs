@@ -1,22 +1,20 @@
-//! The machines that a stop has failed to preserve. Voters remember losses only in memory, and may stop at the same time. So the
-//! node keeps the list in its store, and passes it to the voters when it starts again.
+//! The machines that a stop has failed to preserve. The cluster may have no quorum by then, so the node keeps the list in its store,
+//! and passes it to the log when it starts again.
 
 use std::io;
 use std::path::Path;
 
-use api::wire::{EndedBecause, Machine};
+use api::wire::Machine;
 use node::{NodeError, Notes, Store};
-use types::{MachineId, Reason};
+use types::MachineId;
 
-use super::{DirectoryRequest, Entry, reporter};
-use crate::{LocalNode, Membership};
+use super::Entry;
+use crate::LocalNode;
 
 const KIND: &str = "stop-report-1";
 const KEY: &str = "lost";
-/// Number of machines in one request, which must stay below 1 MiB.
-const BATCH_LEN: usize = 8;
 
-/// The machines that were lost in stops, and that the voters have not been told about.
+/// The machines that were lost in stops, and that the log has not been told about.
 #[derive(Clone, Debug, Default)]
 pub struct StopReport {
     /// The machines, each with the cause of its end.
@@ -41,9 +39,9 @@ impl StopReport {
 
     /// Adds a machine of this node.
     pub fn add(&mut self, local: &LocalNode, id: MachineId, detail: String) {
-        let now = identity::clock::now_ms();
-        if let Some(mut entry) = reporter::entry(local, id, now) {
-            entry.machine.ended = Some(EndedBecause { reason: Reason::NodeLost.code().to_owned(), detail, unix_ms: now });
+        if let Ok(machine) = local.machine(id) {
+            let mut entry = Entry::of(&machine, local.id());
+            entry.set_lost(detail, identity::clock::now_ms());
             self.lost.push(entry);
         }
     }
@@ -59,12 +57,5 @@ impl StopReport {
             store.notes().put(KIND, KEY, &self.lost)?;
         }
         Ok(())
-    }
-
-    /// Tells the voters that are up about the losses.
-    pub async fn send(&self, member: &Membership) {
-        for batch in self.lost.chunks(BATCH_LEN) {
-            member.ask_voters(DirectoryRequest::AddLost(batch.to_vec())).await;
-        }
     }
 }

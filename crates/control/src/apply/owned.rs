@@ -1,0 +1,215 @@
+//! State transitions for the owners of machines. A machine has at most one owner, and a name at most one machine.
+//!
+//! Entries of nodes from before [`WITH_OWNERS`] change no owner, so that replaying an old log gives the state of an old snapshot.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::Deserialize;
+use types::{MachineId, Name, NodeId, Secret, Tenant};
+
+use super::{CommandResult, nodes};
+use crate::command::{CommandResponse, Refusal};
+use crate::state::format::WITH_OWNERS;
+use crate::state::{Cause, Description, End, Life, NAME_LABEL, Owned, Place, State, Target, Transfer};
+
+/// Time for which a machine stays listed after its end, and the number of such machines.
+const ENDED_TERM: Duration = Duration::from_hours(7 * 24);
+const ENDED_MAX: usize = 10_000;
+/// Limit on the size of the table, which every node keeps in memory. Ended machines give way from half of it.
+const BYTES_MAX: usize = 256 << 20;
+
+/// The part of a paused machine's record that has its name.
+#[derive(Deserialize)]
+struct Record {
+    terms: Terms,
+}
+
+#[derive(Deserialize)]
+struct Terms {
+    #[serde(default)]
+    labels: BTreeMap<String, String>,
+}
+
+/// Applies a transfer of a node, if the machine has not changed since the node has decided on it.
+pub(super) fn transfer(state: &mut State, node: NodeId, incarnation: u64, transfer: &Transfer) -> CommandResult {
+    nodes::check_incarnation(state, node, incarnation)?;
+    let Transfer { machine, from, to, tenant, name, description } = transfer.clone();
+
+    check_open(state, machine, node)?;
+    let before = state.owned.get(&machine).cloned();
+    if before.as_ref().map(|before| before.epoch) != from {
+        return Err(Refusal::OwnerChanged(machine));
+    }
+
+    let place = match to {
+        Target::Starting | Target::Running => {
+            check_new(state, machine, &tenant, name.as_ref())?;
+            Place::On { node, incarnation, is_described: to == Target::Running }
+        }
+        // A node that returns without a machine only confirms its loss.
+        Target::Ended(Cause::Restart) if let Some(end) = before.and_then(|before| before.place.end()) => {
+            Place::Ended(End { is_certain: true, ..end })
+        }
+        Target::Ended(cause) => Place::Ended(End { node, at: state.time, cause, is_certain: true }),
+        Target::Forgotten => {
+            state.owned.remove(&machine);
+            return Ok(CommandResponse::Done);
+        }
+    };
+
+    set(state, machine, (tenant, name), place);
+    if let Some(text) = description {
+        let description = Some(Description { text, at: state.time });
+        state.owned.change(&machine, |machine| Arc::make_mut(machine).description = description);
+    }
+    Ok(CommandResponse::Done)
+}
+
+/// Lists a machine that runs on a node, unless it is listed.
+pub(super) fn own(state: &mut State, machine: MachineId, tenant: &Tenant, node: NodeId) {
+    if follows_rules(state, node) && !state.owned.contains_key(&machine) {
+        set(state, machine, (tenant.clone(), None), on(state, node));
+    }
+}
+
+/// Takes a machine from the node that pauses it.
+pub(super) fn pause(
+    state: &mut State,
+    machine: MachineId,
+    tenant: &Tenant,
+    record: &Secret,
+    node: NodeId,
+) -> Result<(), Refusal> {
+    if !follows_rules(state, node) {
+        return Ok(());
+    }
+
+    // A restore may replace the record of a paused machine.
+    if !state.paused.contains_key(&machine) {
+        check_open(state, machine, node)?;
+    }
+    set(state, machine, (tenant.clone(), name_in(record)), Place::Paused);
+    Ok(())
+}
+
+/// Gives a paused machine to the node that has resumed it.
+pub(super) fn resume(state: &mut State, machine: MachineId, node: NodeId) {
+    set_place(state, machine, on(state, node));
+}
+
+/// Passes a machine from the source of a move to its destination.
+pub(super) fn hand_over(state: &mut State, machine: MachineId, from: NodeId, to: NodeId) -> Result<(), Refusal> {
+    if follows_rules(state, to) {
+        check_owner(state, machine, from)?;
+        set_place(state, machine, on(state, to));
+    }
+    Ok(())
+}
+
+/// Returns a machine from the destination of a move, which has not started it, to its source.
+pub(super) fn hand_back(state: &mut State, machine: MachineId, from: NodeId, to: NodeId) -> Result<(), Refusal> {
+    if !follows_rules(state, to) {
+        return Ok(());
+    }
+    check_owner(state, machine, to)?;
+
+    // The source may have restarted since it has offered the machine.
+    set_place(state, machine, Place::On { node: from, incarnation: 0, is_described: false });
+    match state.nodes.get(&from).map(|node| node.life) {
+        Some(Life::Up | Life::Suspect) => {}
+        Some(Life::Lost) => lose_all(state, from, Cause::Silence),
+        None => lose_all(state, from, Cause::Departure),
+    }
+    Ok(())
+}
+
+/// Ends the machines of a node that was declared lost, or has left the cluster.
+pub(super) fn lose_all(state: &mut State, node: NodeId, cause: Cause) {
+    let is_certain = cause == Cause::Departure;
+    for machine in state.owned.of_node(node).collect::<Vec<_>>() {
+        let end = state.owned[&machine].place.end().unwrap_or(End { node, at: state.time, cause, is_certain });
+        set_place(state, machine, Place::Ended(End { is_certain, ..end }));
+    }
+}
+
+/// Lists the machines that were paused before the log had owners. Of two with one name, the younger keeps it.
+pub(super) fn migrate(state: &mut State, registered: NodeId) {
+    if !follows_rules(state, registered) {
+        return;
+    }
+
+    for (machine, paused) in state.paused.clone().into_iter().rev() {
+        if !state.owned.contains_key(&machine) {
+            set(state, machine, (paused.image.tenant.clone(), name_in(&paused.record)), Place::Paused);
+        }
+    }
+}
+
+/// Removes the machines that have ended first, beyond the limits.
+pub(super) fn expire(state: &mut State) {
+    loop {
+        let indexes = &state.owned.indexes;
+        let Some(&(at, machine)) = indexes.ended.keys().next() else { return };
+
+        if state.time - at < ENDED_TERM && indexes.ended.len() <= ENDED_MAX && indexes.bytes <= BYTES_MAX / 2 {
+            return;
+        }
+        state.owned.remove(&machine);
+    }
+}
+
+fn follows_rules(state: &State, node: NodeId) -> bool {
+    state.nodes.get(&node).is_some_and(|node| node.facts.log_format() >= WITH_OWNERS)
+}
+
+fn on(state: &State, node: NodeId) -> Place {
+    Place::On { node, incarnation: state.nodes[&node].incarnation, is_described: false }
+}
+
+fn check_open(state: &State, machine: MachineId, node: NodeId) -> Result<(), Refusal> {
+    let is_open = state.owned.get(&machine).is_none_or(|listed| listed.place.is_open_to(node));
+    if is_open { Ok(()) } else { Err(Refusal::OwnedElsewhere(machine)) }
+}
+
+fn check_owner(state: &State, machine: MachineId, node: NodeId) -> Result<(), Refusal> {
+    let owner = state.owned.get(&machine).and_then(|listed| listed.place.owner());
+    if owner == Some(node) { Ok(()) } else { Err(Refusal::HandoverDecided) }
+}
+
+/// Checks that a machine may run under a name, and that the table has room for it.
+fn check_new(state: &State, machine: MachineId, tenant: &Tenant, name: Option<&Name>) -> Result<(), Refusal> {
+    if let Some(name) = name
+        && let Some(holder) = state.owned.named(tenant, name).filter(|holder| *holder != machine)
+    {
+        return Err(Refusal::MachineNameTaken { name: name.clone(), machine: holder });
+    }
+
+    if state.owned.indexes.bytes >= BYTES_MAX && !state.owned.contains_key(&machine) {
+        return Err(Refusal::TooManyOwned(state.owned.len()));
+    }
+    Ok(())
+}
+
+fn set_place(state: &mut State, machine: MachineId, place: Place) {
+    if let Some(listed) = state.owned.get(&machine) {
+        set(state, machine, (listed.tenant.clone(), listed.name.clone()), place);
+    }
+}
+
+/// Every owner and every name is written here. A machine that returns loses its name if another has taken that meanwhile.
+fn set(state: &mut State, machine: MachineId, (tenant, mut name): (Tenant, Option<Name>), place: Place) {
+    if place.end().is_none() {
+        name.take_if(|name| state.owned.named(&tenant, name).is_some_and(|holder| holder != machine));
+    }
+
+    let description = state.owned.get(&machine).and_then(|listed| listed.description.clone());
+    let epoch = state.next_epoch();
+    state.owned.insert(machine, Arc::new(Owned { tenant, name, place, epoch, description }));
+}
+
+fn name_in(record: &Secret) -> Option<Name> {
+    let record: Record = serde_json::from_str(record.expose()).ok()?;
+    Name::parse(record.terms.labels.get(NAME_LABEL)?).ok()
+}

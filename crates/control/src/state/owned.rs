@@ -1,0 +1,199 @@
+//! The owners of machines. docs/design/ownership.md has the rules and the reasons why they are safe.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use types::{Epoch, MachineId, Name, NodeId, Secret, Tenant};
+
+use super::table::{Indexes, Set, Table};
+use crate::clock::Tick;
+
+/// The machines that the log lists.
+pub type OwnedMachines = Table<MachineId, Arc<Owned>, OwnedIndexes>;
+
+/// A machine that the log lists.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Owned {
+    /// Its tenant.
+    pub tenant: Tenant,
+    /// Its name. A machine that has ended keeps its name, but another may take that too.
+    pub name: Option<Name>,
+    /// Where it is.
+    pub place: Place,
+    /// The epoch of the last change. A [`Transfer`] must name it.
+    pub epoch: Epoch,
+    /// The last description that a node has given.
+    pub description: Option<Description>,
+}
+
+/// What lists show of a machine while its node cannot be asked.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Description {
+    /// The machine, encoded for nodes.
+    pub text: Secret,
+    /// Time at which it was recorded.
+    pub at: Tick,
+}
+
+/// Where a machine is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Place {
+    /// Only this node may run it.
+    On {
+        /// The node.
+        node: NodeId,
+        /// An incarnation of the node, and no later than the one that has started the machine.
+        incarnation: u64,
+        /// Whether the node has described the machine since it has started it.
+        is_described: bool,
+    },
+    /// It is among the paused machines.
+    Paused,
+    /// It has ended, or was lost with its node.
+    Ended(End),
+}
+
+/// The end of a machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct End {
+    /// Its last node.
+    pub node: NodeId,
+    /// Time at which the end was first recorded.
+    pub at: Tick,
+    /// How the cluster has learned of it.
+    pub cause: Cause,
+    /// Whether the node has confirmed the end, or has left the cluster. Until then, the machine may run behind a partition.
+    pub is_certain: bool,
+}
+
+/// How the cluster has learned of a machine's end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Cause {
+    /// Its node has seen it end, and the description has the reason.
+    Exit,
+    /// Its node has restarted without it.
+    Restart,
+    /// Its node was declared lost.
+    Silence,
+    /// Its node has left the cluster.
+    Departure,
+}
+
+/// A change that a node makes to a machine that it has, or that no node has.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Transfer {
+    /// The machine.
+    pub machine: MachineId,
+    /// The machine's epoch as the node knows it; `None` if the log does not list the machine.
+    pub from: Option<Epoch>,
+    /// Where it is from now on.
+    pub to: Target,
+    /// Its tenant.
+    pub tenant: Tenant,
+    /// Its name.
+    pub name: Option<Name>,
+    /// A new description.
+    pub description: Option<Secret>,
+}
+
+/// The result of a [`Transfer`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Target {
+    /// The node is about to start the machine.
+    Starting,
+    /// The node runs the machine.
+    Running,
+    /// The machine has ended.
+    Ended(Cause),
+    /// The log no longer lists the machine.
+    Forgotten,
+}
+
+impl Place {
+    /// Returns the node that runs the machine, or may do so behind a partition.
+    #[must_use]
+    pub fn owner(self) -> Option<NodeId> {
+        match self {
+            Self::On { node, .. } | Self::Ended(End { node, is_certain: false, .. }) => Some(node),
+            Self::Paused | Self::Ended(_) => None,
+        }
+    }
+
+    /// Returns the machine's end, even if that is not certain.
+    #[must_use]
+    pub fn end(self) -> Option<End> {
+        if let Self::Ended(end) = self { Some(end) } else { None }
+    }
+
+    /// Returns whether the machine neither is paused nor may run on any other node than this one.
+    #[must_use]
+    pub fn is_open_to(self, node: NodeId) -> bool {
+        self != Self::Paused && self.owner().is_none_or(|owner| owner == node)
+    }
+}
+
+impl Owned {
+    fn bytes(&self) -> usize {
+        /// An estimate for the fields and the indexes.
+        const FIXED_BYTES: usize = 256;
+
+        FIXED_BYTES + self.description.as_ref().map_or(0, |description| description.text.expose().len())
+    }
+}
+
+/// Indexes of [`OwnedMachines`].
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct OwnedIndexes {
+    /// The names of the machines that have not ended.
+    pub(crate) names: Table<(Tenant, Name), MachineId>,
+    by_owner: Set<(NodeId, MachineId)>,
+    /// The machines whose end is certain.
+    pub(crate) ended: Set<(Tick, MachineId)>,
+    pub(crate) bytes: usize,
+}
+
+impl OwnedIndexes {
+    fn set(&mut self, id: MachineId, machine: &Owned, is_listed: bool) {
+        if let Some(owner) = machine.place.owner() {
+            self.by_owner.set((owner, id), is_listed);
+        }
+
+        match (machine.place.end(), machine.name.clone()) {
+            (Some(end), _) => self.ended.set((end.at, id), is_listed && end.is_certain),
+            (None, Some(name)) if is_listed => self.names.insert((machine.tenant.clone(), name), id),
+            (None, Some(name)) => _ = self.names.remove(&(machine.tenant.clone(), name)),
+            (None, None) => {}
+        }
+
+        self.bytes = if is_listed { self.bytes + machine.bytes() } else { self.bytes - machine.bytes() };
+    }
+}
+
+impl Indexes<MachineId, Arc<Owned>> for OwnedIndexes {
+    fn update(&mut self, id: &MachineId, old: Option<&Arc<Owned>>, new: Option<&Arc<Owned>>) {
+        old.into_iter().for_each(|old| self.set(*id, old, false));
+        new.into_iter().for_each(|new| self.set(*id, new, true));
+    }
+}
+
+impl OwnedMachines {
+    /// Returns the running or paused machine that has a name.
+    #[must_use]
+    pub fn named(&self, tenant: &Tenant, name: &Name) -> Option<MachineId> {
+        self.indexes.names.get(&(tenant.clone(), name.clone())).copied()
+    }
+
+    /// Returns the machine of this name that has ended last.
+    #[must_use]
+    pub fn last_ended(&self, tenant: &Tenant, name: &Name) -> Option<MachineId> {
+        let namesakes = self.iter().filter(|(_, machine)| machine.name.as_ref() == Some(name) && machine.tenant == *tenant);
+        let ends = namesakes.filter_map(|(id, machine)| Some((machine.place.end()?.at, *id)));
+        ends.max().map(|(_, id)| id)
+    }
+
+    /// Returns the machines whose [owner](Place::owner) is this node, in the order of their IDs.
+    pub fn of_node(&self, node: NodeId) -> impl Iterator<Item = MachineId> {
+        let [first, last] = [uuid::Uuid::nil(), uuid::Uuid::max()].map(|id| (node, MachineId::from_uuid(id)));
+        self.indexes.by_owner.range(first..=last).map(|((_, id), ())| *id)
+    }
+}

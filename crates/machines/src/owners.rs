@@ -1,0 +1,177 @@
+//! Keeps the log's table of owned machines true for this node (docs/design/ownership.md).
+//!
+//! An operation [claims](Owners::claim) a machine before that may run here under its name, or run here again. Everything else is
+//! [reported](report) afterwards.
+
+mod report;
+
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use api::{ErrorCode, ShortId};
+use consensus::ConsensusError;
+use control::State;
+use control::command::{Command, Refusal};
+use control::state::{Place, Target, Transfer};
+use membership::owned::Entry;
+use membership::peers::{Call, MachineRequest};
+use membership::placing::name_of;
+use membership::{ClusterError, LocalNode, OperationError};
+use node::MachineGuard;
+use storage::templates::Templates;
+use types::{MachineId, Name, NodeId, Tenant};
+
+use crate::error::HistoryError;
+
+/// Number of attempts of a claim, which fail while the machine or its name keeps changing hands.
+const CLAIM_ATTEMPTS: u32 = 5;
+/// Time for which a node that is asked to report a machine waits for the operation that starts or ends it.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for that node's response.
+const ASK_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Records which machines this node has.
+#[derive(derive_new::new)]
+pub struct Owners {
+    local: Arc<LocalNode>,
+    templates: Arc<Templates>,
+    /// The first incarnation under which this process has registered. The machines of earlier ones have ended with their process.
+    #[new(default)]
+    first_incarnation: OnceLock<u64>,
+    #[new(default)]
+    is_closed: AtomicBool,
+}
+
+impl Owners {
+    /// Makes this node the owner of a machine that it runs, or is about to run again, under a name. Does nothing outside a cluster.
+    ///
+    /// # Errors
+    /// Fails if the name is taken, if the machine is paused or may run on another node, or without a quorum. The caller must not
+    /// run the machine then.
+    pub(crate) async fn claim(&self, guard: &MachineGuard, tenant: &Tenant, name: Option<&Name>) -> Result<(), OperationError> {
+        let Ok(member) = self.local.member() else { return Ok(()) };
+        let id = guard.id();
+        member.wait_for_registration().await;
+
+        let mut state = member.consensus.stale();
+        for _ in 0..CLAIM_ATTEMPTS {
+            match self.commit(vec![self.claim_of(&state, id, tenant, name)]).await {
+                Err(ClusterError::Refused(Refusal::OwnerChanged(_))) => {}
+                Err(ClusterError::Refused(Refusal::OwnedElsewhere(_))) => self.check_gone(id).await?,
+                Err(ClusterError::Refused(Refusal::MachineNameTaken { name, .. })) => {
+                    self.check_name(tenant, &name, Some(id)).await?
+                }
+                // If the entry is committed after all, a report takes it back.
+                Err(ClusterError::Consensus(ConsensusError::Unknown { timeout })) => {
+                    return Err(ClusterError::from(ConsensusError::NoQuorum { timeout }).into());
+                }
+                outcome => return Ok(outcome?),
+            }
+            state = member.read().await?;
+        }
+        Err(HistoryError::Contended(id).into())
+    }
+
+    /// Claims a machine that runs here, unless this node owns it.
+    pub(crate) async fn own(&self, guard: &MachineGuard) -> Result<(), OperationError> {
+        let place = self.local.stale_state().owned.get(&guard.id()).map(|listed| listed.place);
+        if matches!(place, Some(Place::On { node, .. }) if node == self.local.id()) {
+            return Ok(());
+        }
+
+        let record = self.local.machine(guard.id())?.record();
+        self.claim(guard, &record.tenant, record.name.as_ref()).await
+    }
+
+    fn claim_of(&self, state: &State, id: MachineId, tenant: &Tenant, name: Option<&Name>) -> Transfer {
+        let listed = state.owned.get(&id);
+        let known = self.local.service().machines().known(id);
+        let to = if known.as_ref().is_some_and(|machine| machine.is_live()) { Target::Running } else { Target::Starting };
+
+        // The description gets the machine's end, so that a failed start leaves the machine as it was.
+        let entry = known.map(|machine| Entry::of(&machine, self.local.id())).or_else(|| Entry::decode(state, listed?));
+        Transfer {
+            machine: id,
+            from: listed.map(|listed| listed.epoch),
+            to,
+            tenant: tenant.clone(),
+            name: name.cloned(),
+            description: entry.as_ref().map(Entry::encode),
+        }
+    }
+
+    /// Checks that no running or paused machine has a name, apart from `own`. Only a claim keeps it so.
+    ///
+    /// # Errors
+    /// Fails if the name is taken, or without a quorum.
+    pub async fn check_name(&self, tenant: &Tenant, name: &Name, own: Option<MachineId>) -> Result<(), OperationError> {
+        let member = self.local.member()?;
+        let holder_in = |state: &State| state.owned.named(tenant, name).filter(|holder| Some(*holder) != own);
+
+        let mut state = member.read().await?;
+        if let Some(holder) = holder_in(&state)
+            && let Some(owner) = state.owned[&holder].place.owner()
+            && self.ask_to_report(owner, holder).await
+        {
+            state = member.read().await?;
+        }
+        holder_in(&state).map_or(Ok(()), |holder| Err(name_taken(name, holder)))
+    }
+
+    /// Checks that a machine neither is paused nor may run on another node.
+    async fn check_gone(&self, id: MachineId) -> Result<(), OperationError> {
+        let member = self.local.member()?;
+        let other_owner = |state: &State| state.owned.get(&id)?.place.owner().filter(|owner| *owner != member.node());
+
+        let mut state = member.read().await?;
+        if let Some(owner) = other_owner(&state) {
+            if !self.ask_to_report(owner, id).await {
+                return Err(HistoryError::MayStillRun { id, node: name_of(&state, owner) }.into());
+            }
+            state = member.read().await?;
+        }
+
+        match other_owner(&state) {
+            Some(owner) => Err(HistoryError::NotGone { id, node: name_of(&state, owner) }.into()),
+            None if state.paused.contains_key(&id) => Err(ClusterError::Paused(id).into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Has a machine's owner report it now, since it may have ended a moment ago. Returns whether that node has done so.
+    pub(crate) async fn ask_to_report(&self, owner: NodeId, id: MachineId) -> bool {
+        let Ok(member) = self.local.member() else { return false };
+        if owner == member.node() {
+            return self.report_on_request(id).await.is_ok();
+        }
+        member.call(owner, &Call::of(&MachineRequest::Report(id)), member.timing.stretch(ASK_TIMEOUT)).await.is_ok()
+    }
+
+    /// Reports a machine for a node that waits for its end.
+    pub(crate) async fn report_on_request(&self, id: MachineId) -> Result<(), OperationError> {
+        if !self.local.machine(id).is_ok_and(|machine| machine.is_live()) {
+            drop(tokio::time::timeout(LOCK_TIMEOUT, self.local.lock_machine(id)).await);
+        }
+
+        let member = self.local.member()?;
+        member.wait_for_registration().await;
+        member.read().await?;
+        Ok(self.report_now(&[id]).await?)
+    }
+
+    async fn commit(&self, transfers: Vec<Transfer>) -> Result<(), ClusterError> {
+        let member = self.local.member()?;
+        let command = Command::Transfer { node: member.node(), incarnation: member.capacity.incarnation(), transfers };
+
+        // The epochs make a repetition harmless, so the entry needs no idempotency key.
+        member.propose_with(None, command).await.map(drop)
+    }
+}
+
+/// Returns the error for a name that a running or paused machine has.
+pub(crate) fn name_taken(name: &Name, holder: MachineId) -> OperationError {
+    let message = format!("the name {name} is taken by machine {}", ShortId::of(holder.as_uuid()));
+    let remedy = "choose another name, or remove that machine with `farfork rm`; it may be paused";
+    OperationError::new(ErrorCode::NameTaken, message, remedy)
+}
