@@ -147,7 +147,7 @@ impl Services {
         let checkpoints =
             Arc::new(Checkpoints::new(local.clone(), quotas.clone(), templates.clone(), volumes.clone(), histories.clone()));
         let claims = Arc::new(EffectClaims::new(local.clone(), histories.clone()));
-        let networks = Networks::new(&local);
+        let networks = Networks::new(&local, &owners);
         let forks = Arc::new(Forks::new(
             local.clone(),
             quotas.clone(),

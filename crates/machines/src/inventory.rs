@@ -366,7 +366,7 @@ impl Machines {
 
         // The destination of a move may have taken a machine already. The move then kills it there too.
         join_all(answer.killed.iter().map(|id| self.locator.wait_for_departure(*id))).await;
-        self.locator.owners.report_kills(&answer.killed).await;
+        self.locator.owners.report_promptly(&answer.killed).await;
         Ok(answer)
     }
 

@@ -41,7 +41,11 @@ impl Joins {
         let this = Arc::clone(self);
         run_to_completion(async move {
             let guard = this.locator.lock_here(id).await?;
-            let record = this.change(&guard, request).await?;
+            let changed = this.change(&guard, request).await;
+            drop(guard);
+            this.locator.owners.report_promptly(&[id]).await;
+
+            let record = changed?;
             let address = record.private_address.filter(|_| !record.terms.networks.is_empty());
             Ok(Joined { address, has_way_out: record.is_connected })
         })
@@ -67,7 +71,7 @@ impl Joins {
         // The entry keeps the machine's ports open.
         drop(machine);
 
-        let (address, reservation) = self.networks.admit_joining(&before, &networks).await?;
+        let (address, reservation) = self.networks.admit_joining(guard, &before, &networks).await?;
         let way_out = way_out_after(&before, has_way_out, self.networks.has_way_out(&before.tenant, &networks));
         self.local
             .change(guard, move |service, guard| service.machines().set_networks(guard, networks, address, way_out))

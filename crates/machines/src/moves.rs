@@ -315,6 +315,9 @@ impl Moves {
         }
         check_open(&state, to)?;
         self.forks.networks.check_is_alone(unit)?;
+        if records.iter().any(|record| !record.terms.networks.is_empty()) {
+            self.histories.locator().owners.report_members().await;
+        }
 
         let mut machines = batch::complete(held.guards.iter().map(|guard| self.begin_leaving(guard))).await?;
         let offers = machines.iter().map(|of| HistoryStep::Offer { id: of.handover, machine: of.record.id, to }).collect();

@@ -4,6 +4,7 @@
 //! log allows only once the machine's end is certain.
 
 use std::collections::BTreeSet;
+use std::slice::from_ref;
 use std::sync::Arc;
 
 use api::Caller;
@@ -22,7 +23,7 @@ use node::{MachineGuard, NodeError, Service, ShortId, history};
 use storage::images::Images;
 use storage::saved::SavedMachine;
 use storage::volumes::{Revert, Volumes};
-use types::{FullName, MachineId, Name, NodeId, Tenant};
+use types::{FullName, MachineId, NodeId};
 use uuid::Uuid;
 
 use crate::attachments::{release_detached, written_names};
@@ -36,6 +37,7 @@ use crate::locator::Locator;
 use crate::moves::Moves;
 use crate::names::Reservation;
 use crate::networks::Unit;
+use crate::owners::Claim;
 
 /// Checks that a checkpoint is of the lineage of the machine that has this history.
 pub(crate) fn check_lineage(id: MachineId, history: &History, saved: &Saved) -> Result<(), HistoryError> {
@@ -158,7 +160,7 @@ impl Rollbacks {
             check_lineage(id, &machine.history, &saved)?;
             let _name = match machine.is_live() {
                 true => None,
-                false => this.reclaim(&guard, &machine.tenant, machine.name.as_ref()).await?,
+                false => this.reclaim(&guard, Claim::to_start(&machine.record())).await?,
             };
             let transition = this.local.service().begin(&guard, Step::Replace)?;
             this.checkpoints.keep_branch_state(id).await;
@@ -173,15 +175,12 @@ impl Rollbacks {
     }
 
     /// Claims a machine that is about to run again, and reserves its name. Another machine may have taken that since its end.
-    async fn reclaim(
-        &self,
-        guard: &MachineGuard,
-        tenant: &Tenant,
-        name: Option<&Name>,
-    ) -> Result<Option<Reservation<'_>>, OperationError> {
-        self.locator.owners.claim(guard, tenant, name).await?;
-        match name {
-            Some(name) if self.local.member().is_err() => self.locator.names().reserve(tenant, name.as_str()).await.map(Some),
+    async fn reclaim(&self, guard: &MachineGuard, claim: Claim<'_>) -> Result<Option<Reservation<'_>>, OperationError> {
+        self.locator.owners.claim(from_ref(guard), claim).await?;
+        match claim.name {
+            Some(name) if self.local.member().is_err() => {
+                self.locator.names().reserve(claim.tenant, name.as_str()).await.map(Some)
+            }
             _ => Ok(None),
         }
     }
@@ -268,7 +267,7 @@ impl Rollbacks {
         let this = Arc::clone(self);
         run_to_completion(async move {
             let adopted = this.adopt_from(id, &child, node).await?;
-            this.locator.owners.report_kills(&[child.id]).await;
+            this.locator.owners.report_promptly(&[child.id]).await;
             Ok(adopted)
         })
         .await
@@ -331,7 +330,7 @@ impl Rollbacks {
 
         // A name that the child has passes to the parent only with the adoption.
         let name = parent.name.as_ref().filter(|_| parent.name != child.name);
-        self.reclaim(guard, &parent.tenant, name).await
+        self.reclaim(guard, Claim { name, ..Claim::to_start(&parent.record()) }).await
     }
 
     /// Adopts a child of this node. `guard` is the parent's, if that is locked before the child.
@@ -445,9 +444,9 @@ impl Rollbacks {
 
         let state = member.read().await?;
         let Restore { record, newest, target } = Restore::of(&state, &self.local.caller(), id, Some(&checkpoint.to_string()))?;
-        self.locator.owners.claim(&guard, &record.tenant, record.name.as_ref()).await?;
+        self.locator.owners.claim(from_ref(&guard), Claim::to_start(&record)).await?;
 
-        let _networks = self.forks.networks.admit_continued(std::slice::from_ref(&record)).await?;
+        let _networks = self.forks.networks.admit_continued(from_ref(&record)).await?;
         let reverts = self.prepare_reverts(id, &target).await?;
         let successor = self.fork_checkpoint(&record, &target, false).await?;
         let history = history_after(id, &target, &newest.history.effects);

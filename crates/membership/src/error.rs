@@ -77,6 +77,9 @@ impl ClusterError {
             Self::Refused(Refusal::VolumeLocked { .. }) | Self::VolumeInUse { .. } | Self::VolumeHeld { .. } => {
                 ErrorCode::VolumeInUse
             }
+            Self::Refused(Refusal::NetworkElsewhere { .. }) => ErrorCode::NetworkElsewhere,
+            Self::Refused(Refusal::NetworkInMove(_)) => ErrorCode::Busy,
+            Self::Refused(Refusal::NetworkInUse(_)) => ErrorCode::NetworkInUse,
             Self::Refused(Refusal::UnknownSecret(_)) => ErrorCode::UnknownSecret,
             Self::Refused(_) => ErrorCode::Refused,
             Self::VolumeUnavailable { .. } => ErrorCode::SourceLost,

@@ -83,7 +83,8 @@ impl Membership {
     async fn locate_by_log(&self, machine: &str, short: &ShortId, caller: &Caller) -> Result<Option<NodeId>, ClusterError> {
         let state = self.read_or_stale().await;
         let places = Vec::from_iter(owned::matching(&state, caller, short).map(|(_, listed)| listed.place));
-        let has_ended = !places.is_empty() && places.iter().all(|place| place.end().is_some_and(|end| end.is_certain));
+        let has_ended =
+            !places.is_empty() && places.iter().all(|place| place.end().is_some_and(|end| end.certain_since.is_some()));
 
         let is_on = |place: &Place, node: NodeId| place.owner().or(place.end().map(|end| end.node)) == Some(node);
         let mut listed = self.others();

@@ -58,7 +58,7 @@ pub enum MachineRequest {
     Decided(MachineId, ImageKey),
     /// List the machines that the receiver is resuming.
     ListResuming,
-    /// Tell the log now if this machine, which the receiver owns, has ended.
+    /// Tell the log now about the receiver's machines. The sender waits for the end of this one.
     Report(MachineId),
     /// Forget this machine if it has ended on the receiver, because it is being restored. Describe it otherwise.
     ForgetEnded(MachineId),

@@ -52,14 +52,14 @@ pub struct MachineSettings {
     pub written_volumes: Vec<Volume>,
     /// The addresses on the private networks of `terms`. Each child takes one.
     pub(crate) private_addresses: Arc<Mutex<Vec<Ipv4Addr>>>,
-    /// The caller's reservation of those networks. It lasts as long as the fork, even if the caller is cancelled.
+    /// The caller's reservation of those networks and of the children. It lasts as long as the fork, even if the caller is cancelled.
     pub reservation: Option<Arc<dyn std::any::Any + Send + Sync>>,
     /// The link of the only child, if it was created in advance.
     pub(crate) plug: Arc<Mutex<Option<Plug>>>,
     /// The machine that the only child is a copy of.
     pub(crate) original: Option<Namesake>,
-    /// The ID of the only child, if it has to be known in advance.
-    pub(crate) id: Option<MachineId>,
+    /// The IDs of the children, if they have to be known in advance.
+    pub ids: Vec<MachineId>,
     /// The paused machine that this fork resumes, if any.
     pub(crate) was: Option<Arc<Record>>,
     /// The name of the only child.
@@ -116,7 +116,7 @@ impl Namesake {
 pub struct Record {
     /// The machine's ID.
     pub id: MachineId,
-    /// The machine's name. In JSON it is a label, which all versions keep (decision 84).
+    /// The machine's name. In JSON it is a label, as in the records that users have stored.
     #[serde(skip)]
     pub name: Option<Name>,
     /// The owning tenant.
@@ -277,7 +277,7 @@ impl MachineSettings {
             reservation: None,
             plug: Arc::default(),
             original: None,
-            id: None,
+            ids: Vec::new(),
             was: None,
             name: None,
             purpose: Purpose::User,
@@ -297,7 +297,8 @@ impl MachineSettings {
     /// Sets the opened volumes. `writer` is the ID of the only child, if it writes to one of them.
     pub fn set_volumes(&mut self, mut volumes: Vec<Volume>, writer: Option<MachineId>) {
         volumes.sort_by_key(|volume| depth_of(&volume.mount.path));
-        (self.volumes, self.id) = (volumes, writer);
+        self.volumes = volumes;
+        self.ids = Vec::from_iter(writer);
     }
 
     /// Returns the private networks that the machines join.
@@ -338,7 +339,7 @@ impl MachineSettings {
         for (ports, host_port) in settings.ports.iter_mut().zip(&record.host_ports) {
             ports.prefer(*host_port);
         }
-        Ok(Self { id: Some(record.id), name: record.name.clone(), was: Some(Arc::new(record)), ..settings })
+        Ok(Self { ids: vec![record.id], name: record.name.clone(), was: Some(Arc::new(record)), ..settings })
     }
 
     /// Returns the settings for machine `id`, a copy of a group's member. It has the address and the names of its original.
@@ -348,7 +349,7 @@ impl MachineSettings {
     pub fn for_copy(id: MachineId, original: Namesake, address: Ipv4Addr, terms: Terms) -> Result<Self, NodeError> {
         let mut settings = Self::new(terms)?;
         settings.set_private_addresses(vec![address]);
-        Ok(Self { id: Some(id), original: Some(original), ..settings })
+        Ok(Self { ids: vec![id], original: Some(original), ..settings })
     }
 
     /// Returns the settings for continuing a machine from another node, which has this much of its lifetime left.

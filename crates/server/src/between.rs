@@ -183,7 +183,7 @@ pub(crate) async fn unused_in_bucket(
 
 /// Returns this node's uses of private networks.
 pub(crate) async fn networks(Shared(app): Shared<App>, JsonBody(request): JsonBody<NetworkRequest>) -> Json<NetworkUses> {
-    Json(app.services().networks.serve(&request))
+    Json(app.services().networks.serve(&request).await)
 }
 
 /// Returns those of some bases of diffs that this node's machines refer to.

@@ -102,15 +102,16 @@ fn only_one_of_concurrent_forks_gets_a_name() {
 }
 
 #[test]
-fn silent_node_blocks_new_names_until_it_is_lost() {
+fn silent_node_keeps_only_its_own_names_until_it_is_lost() {
     let mut cluster = Cluster::with_fakes("silent-name", 2, 1);
-    let (here, there) = (named(cluster.node(0), "here"), named(cluster.node(1), "there"));
-    // The directory has the machine by then.
-    std::thread::sleep(std::time::Duration::from_secs(3));
+    let here = named(cluster.node(0), "here");
+    let there = named(cluster.node(1), "there");
+
     cluster.signal(1, Signal::STOP);
     assert_eq!(id_of(cluster.node(0), "here"), here);
-    let refused = fork(cluster.node(0), &["--name", "there"]);
-    assert!(refused.error_code() == "UNREACHABLE" && refused.err.contains("node-1"), "{refused:?}");
+    named(cluster.node(0), "new");
+    assert_taken(cluster.node(0), "there");
+
     cluster.crash(1);
     let node = cluster.node(0);
     eventually("the name finds the lost machine", || node.cli(&["logs", "there"]).err.contains(&there));
@@ -173,7 +174,7 @@ fn no_label_sets_a_name_or_a_purpose() {
 }
 
 #[test]
-fn name_that_exists_twice_is_refused_with_both_ids() {
+fn returning_machine_loses_a_name_that_was_taken() {
     let cluster = Cluster::with_fakes("name-twice", 2, 1);
     let node = cluster.node(0);
     let older = named(cluster.node(1), "web");
@@ -183,8 +184,9 @@ fn name_that_exists_twice_is_refused_with_both_ids() {
     let newer = id_of(node, "web");
     cluster.signal(1, Signal::CONT);
 
-    eventually("the advice is to use one of the IDs", || {
-        let advice = node.cli(&["show", "web"]).err;
-        advice.contains(&older) && advice.contains(&newer) && advice.contains("use one of their IDs")
-    });
+    let events = || node.cli(&["events", "--no-follow", "--type", "machine.unnamed", "--output", "json"]).out;
+    eventually("the older machine has lost its name", || events().contains(&older));
+    let shown = cluster.node(1).json(&["show", &older]);
+    assert_eq!((&shown["machine"]["name"], &shown["machine"]["ended"]), (&Value::Null, &Value::Null));
+    assert_eq!([id_of(node, "web"), id_of(cluster.node(1), "web")], [&*newer, &*newer]);
 }

@@ -5,6 +5,7 @@ mod catalog;
 mod history;
 mod images;
 mod jobs;
+mod networks;
 mod nodes;
 mod owned;
 mod paused;
@@ -70,6 +71,8 @@ pub fn apply(state: &mut State, entry: &Entry) -> CommandResponse {
 }
 
 fn execute(state: &mut State, command: &Command) -> CommandResult {
+    networks::check(state, command)?;
+
     match command {
         Command::Note => Ok(CommandResponse::Done),
         Command::Register { node, incarnation, facts, images } => nodes::register(state, *node, *incarnation, facts, images),

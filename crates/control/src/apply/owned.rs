@@ -2,7 +2,7 @@
 //!
 //! Entries of nodes from before [`WITH_OWNERS`] change no owner, so that replaying an old log gives the state of an old snapshot.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,22 +20,43 @@ const ENDED_MAX: usize = 10_000;
 /// Limit on the size of the table, which every node keeps in memory. Ended machines give way from half of it.
 const BYTES_MAX: usize = 256 << 20;
 
-/// The part of a paused machine's record that has its name.
-#[derive(Deserialize)]
+/// What a machine keeps wherever it is.
+struct Facts {
+    tenant: Tenant,
+    name: Option<Name>,
+    networks: BTreeSet<String>,
+}
+
+/// The part of a paused machine's record that has its facts.
+#[derive(Default, Deserialize)]
 struct Record {
     terms: Terms,
 }
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
+#[serde(default)]
 struct Terms {
-    #[serde(default)]
     labels: BTreeMap<String, String>,
+    networks: Vec<Join>,
+}
+
+#[derive(Deserialize)]
+struct Join {
+    name: String,
+}
+
+impl Facts {
+    fn of_record(tenant: &Tenant, record: &Secret) -> Self {
+        let Record { terms } = serde_json::from_str(record.expose()).unwrap_or_default();
+        let name = terms.labels.get(NAME_LABEL).and_then(|text| Name::parse(text).ok());
+        Self { tenant: tenant.clone(), name, networks: terms.networks.into_iter().map(|join| join.name).collect() }
+    }
 }
 
 /// Applies a transfer of a node, if the machine has not changed since the node has decided on it.
 pub(super) fn transfer(state: &mut State, node: NodeId, incarnation: u64, transfer: &Transfer) -> CommandResult {
     nodes::check_incarnation(state, node, incarnation)?;
-    let Transfer { machine, from, to, tenant, name, description } = transfer.clone();
+    let Transfer { machine, from, to, tenant, name, networks, description } = transfer.clone();
 
     check_open(state, machine, node)?;
     let before = state.owned.get(&machine).cloned();
@@ -50,16 +71,16 @@ pub(super) fn transfer(state: &mut State, node: NodeId, incarnation: u64, transf
         }
         // A node that returns without a machine only confirms its loss.
         Target::Ended(Cause::Restart) if let Some(end) = before.and_then(|before| before.place.end()) => {
-            Place::Ended(End { is_certain: true, ..end })
+            Place::Ended(End { certain_since: Some(state.time), ..end })
         }
-        Target::Ended(cause) => Place::Ended(End { node, at: state.time, cause, is_certain: true }),
+        Target::Ended(cause) => Place::Ended(End { node, at: state.time, cause, certain_since: Some(state.time) }),
         Target::Forgotten => {
             state.owned.remove(&machine);
             return Ok(CommandResponse::Done);
         }
     };
 
-    set(state, machine, (tenant, name), place);
+    set(state, machine, Facts { tenant, name, networks }, place);
     if let Some(text) = description {
         let description = Some(Description { text, at: state.time });
         state.owned.change(&machine, |machine| Arc::make_mut(machine).description = description);
@@ -70,7 +91,7 @@ pub(super) fn transfer(state: &mut State, node: NodeId, incarnation: u64, transf
 /// Lists a machine that runs on a node, unless it is listed.
 pub(super) fn own(state: &mut State, machine: MachineId, tenant: &Tenant, node: NodeId) {
     if follows_rules(state, node) && !state.owned.contains_key(&machine) {
-        set(state, machine, (tenant.clone(), None), on(state, node));
+        set(state, machine, Facts { tenant: tenant.clone(), name: None, networks: BTreeSet::new() }, on(state, node));
     }
 }
 
@@ -90,7 +111,7 @@ pub(super) fn pause(
     if !state.paused.contains_key(&machine) {
         check_open(state, machine, node)?;
     }
-    set(state, machine, (tenant.clone(), name_in(record)), Place::Paused);
+    set(state, machine, Facts::of_record(tenant, record), Place::Paused);
     Ok(())
 }
 
@@ -127,10 +148,10 @@ pub(super) fn hand_back(state: &mut State, machine: MachineId, from: NodeId, to:
 
 /// Ends the machines of a node that was declared lost, or has left the cluster.
 pub(super) fn lose_all(state: &mut State, node: NodeId, cause: Cause) {
-    let is_certain = cause == Cause::Departure;
+    let certain_since = (cause == Cause::Departure).then_some(state.time);
     for machine in state.owned.of_node(node).collect::<Vec<_>>() {
-        let end = state.owned[&machine].place.end().unwrap_or(End { node, at: state.time, cause, is_certain });
-        set_place(state, machine, Place::Ended(End { is_certain, ..end }));
+        let end = state.owned[&machine].place.end().unwrap_or(End { node, at: state.time, cause, certain_since });
+        set_place(state, machine, Place::Ended(End { certain_since, ..end }));
     }
 }
 
@@ -142,7 +163,7 @@ pub(super) fn migrate(state: &mut State, registered: NodeId) {
 
     for (machine, paused) in state.paused.clone().into_iter().rev() {
         if !state.owned.contains_key(&machine) {
-            set(state, machine, (paused.image.tenant.clone(), name_in(&paused.record)), Place::Paused);
+            set(state, machine, Facts::of_record(&paused.image.tenant, &paused.record), Place::Paused);
         }
     }
 }
@@ -194,22 +215,19 @@ fn check_new(state: &State, machine: MachineId, tenant: &Tenant, name: Option<&N
 
 fn set_place(state: &mut State, machine: MachineId, place: Place) {
     if let Some(listed) = state.owned.get(&machine) {
-        set(state, machine, (listed.tenant.clone(), listed.name.clone()), place);
+        let Owned { tenant, name, networks, .. } = Owned::clone(listed);
+        set(state, machine, Facts { tenant, name, networks }, place);
     }
 }
 
 /// Every owner and every name is written here. A machine that returns loses its name if another has taken that meanwhile.
-fn set(state: &mut State, machine: MachineId, (tenant, mut name): (Tenant, Option<Name>), place: Place) {
+fn set(state: &mut State, machine: MachineId, facts: Facts, place: Place) {
+    let Facts { tenant, mut name, networks } = facts;
     if place.end().is_none() {
         name.take_if(|name| state.owned.named(&tenant, name).is_some_and(|holder| holder != machine));
     }
 
     let description = state.owned.get(&machine).and_then(|listed| listed.description.clone());
     let epoch = state.next_epoch();
-    state.owned.insert(machine, Arc::new(Owned { tenant, name, place, epoch, description }));
-}
-
-fn name_in(record: &Secret) -> Option<Name> {
-    let record: Record = serde_json::from_str(record.expose()).ok()?;
-    Name::parse(record.terms.labels.get(NAME_LABEL)?).ok()
+    state.owned.insert(machine, Arc::new(Owned { tenant, name, networks, place, epoch, description }));
 }

@@ -117,6 +117,12 @@ pub enum Refusal {
     MachineNameTaken { name: Name, machine: MachineId },
     #[error("the cluster has reached its limit for machines that it keeps track of ({0} are listed)")]
     TooManyOwned(usize),
+    #[error("the members of network {network} run on node {node}")]
+    NetworkElsewhere { network: String, machine: MachineId, node: NodeId },
+    #[error("the members of network {0} are moving to another node")]
+    NetworkInMove(String),
+    #[error("a machine is joining network {0}")]
+    NetworkInUse(String),
 }
 
 impl Refusal {
@@ -164,6 +170,13 @@ impl Refusal {
             Self::NoTenant => "specify a tenant: farfork user add NAME --tenant default",
             Self::NotPaused(_) => "`farfork ls --paused` lists paused machines",
             Self::Taken { .. } | Self::VolumeChanged | Self::HandoverDecided | Self::OwnerChanged(_) => "retry shortly",
+            Self::NetworkElsewhere { .. } => {
+                "connected machines run on one node: omit --on, or bring them together with `farfork move` or `farfork network move`"
+            }
+            Self::NetworkInMove(_) => "retry when the move has finished",
+            Self::NetworkInUse(_) => {
+                "remove its machines with `farfork rm`; `farfork network ls` lists them, including paused ones"
+            }
             Self::OwnedElsewhere(_) => "`farfork show ID` prints the machine's state",
             Self::MachineNameTaken { .. } => "choose another name, or remove that machine with `farfork rm`",
             Self::TooManyOwned(_) => "remove machines that are no longer needed (farfork rm)",

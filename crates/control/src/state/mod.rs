@@ -32,7 +32,7 @@ pub use image::{Hold, Holder, Image, ImageFacts, ImageKey};
 pub use indexes::{Images, Jobs, Keys, Templates};
 pub use job::{About, Job, JobId, JobSpec, OutputGroup, Spread, Work};
 pub use node::{CapacityLease, Life, Node, NodeFacts, Replaced, Resources, Role, Token};
-pub use owned::{Cause, Description, End, Owned, OwnedMachines, Place, Target, Transfer};
+pub use owned::{Cause, Description, End, NETWORK_KEY_PREFIX, Owned, OwnedMachines, Place, Target, Transfer};
 pub use paused::{NAME_LABEL, PauseStep, Paused, PausedMachines};
 pub use pool::{Pool, PoolStep, Pools, Worker};
 pub use record::{RecordChange, Records};

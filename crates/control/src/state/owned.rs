@@ -1,12 +1,18 @@
 //! The owners of machines. docs/design/ownership.md has the rules and the reasons why they are safe.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use types::{Epoch, MachineId, Name, NodeId, Secret, Tenant};
+use uuid::Uuid;
 
 use super::table::{Indexes, Set, Table};
+use super::{HandoverStage, State};
 use crate::clock::Tick;
+
+/// The start of the keys of private networks among a tenant's records.
+pub const NETWORK_KEY_PREFIX: &str = "farfork.network/";
 
 /// The machines that the log lists.
 pub type OwnedMachines = Table<MachineId, Arc<Owned>, OwnedIndexes>;
@@ -18,6 +24,8 @@ pub struct Owned {
     pub tenant: Tenant,
     /// Its name. A machine that has ended keeps its name, but another may take that too.
     pub name: Option<Name>,
+    /// Its private networks, including those that it is about to join.
+    pub networks: BTreeSet<String>,
     /// Where it is.
     pub place: Place,
     /// The epoch of the last change. A [`Transfer`] must name it.
@@ -62,8 +70,8 @@ pub struct End {
     pub at: Tick,
     /// How the cluster has learned of it.
     pub cause: Cause,
-    /// Whether the node has confirmed the end, or has left the cluster. Until then, the machine may run behind a partition.
-    pub is_certain: bool,
+    /// Time at which the node has confirmed the end, or has left the cluster. Until then, the machine may run behind a partition.
+    pub certain_since: Option<Tick>,
 }
 
 /// How the cluster has learned of a machine's end.
@@ -92,6 +100,8 @@ pub struct Transfer {
     pub tenant: Tenant,
     /// Its name.
     pub name: Option<Name>,
+    /// Its private networks.
+    pub networks: BTreeSet<String>,
     /// A new description.
     pub description: Option<Secret>,
 }
@@ -99,7 +109,7 @@ pub struct Transfer {
 /// The result of a [`Transfer`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Target {
-    /// The node is about to start the machine.
+    /// The node is about to start the machine, or to connect it to networks.
     Starting,
     /// The node runs the machine.
     Running,
@@ -114,7 +124,7 @@ impl Place {
     #[must_use]
     pub fn owner(self) -> Option<NodeId> {
         match self {
-            Self::On { node, .. } | Self::Ended(End { node, is_certain: false, .. }) => Some(node),
+            Self::On { node, .. } | Self::Ended(End { node, certain_since: None, .. }) => Some(node),
             Self::Paused | Self::Ended(_) => None,
         }
     }
@@ -146,6 +156,8 @@ impl Owned {
 pub struct OwnedIndexes {
     /// The names of the machines that have not ended.
     pub(crate) names: Table<(Tenant, Name), MachineId>,
+    /// The networks of the machines that have not ended.
+    members: Set<(Tenant, String, MachineId)>,
     by_owner: Set<(NodeId, MachineId)>,
     /// The machines whose end is certain.
     pub(crate) ended: Set<(Tick, MachineId)>,
@@ -158,14 +170,24 @@ impl OwnedIndexes {
             self.by_owner.set((owner, id), is_listed);
         }
 
-        match (machine.place.end(), machine.name.clone()) {
-            (Some(end), _) => self.ended.set((end.at, id), is_listed && end.is_certain),
-            (None, Some(name)) if is_listed => self.names.insert((machine.tenant.clone(), name), id),
-            (None, Some(name)) => _ = self.names.remove(&(machine.tenant.clone(), name)),
-            (None, None) => {}
+        match machine.place.end() {
+            Some(end) => end.certain_since.into_iter().for_each(|since| self.ended.set((since, id), is_listed)),
+            None => self.set_live(id, machine, is_listed),
         }
 
         self.bytes = if is_listed { self.bytes + machine.bytes() } else { self.bytes - machine.bytes() };
+    }
+
+    fn set_live(&mut self, id: MachineId, machine: &Owned, is_listed: bool) {
+        for network in &machine.networks {
+            self.members.set((machine.tenant.clone(), network.clone(), id), is_listed);
+        }
+
+        match machine.name.clone().map(|name| (machine.tenant.clone(), name)) {
+            Some(name) if is_listed => self.names.insert(name, id),
+            Some(name) => _ = self.names.remove(&name),
+            None => {}
+        }
     }
 }
 
@@ -193,7 +215,46 @@ impl OwnedMachines {
 
     /// Returns the machines whose [owner](Place::owner) is this node, in the order of their IDs.
     pub fn of_node(&self, node: NodeId) -> impl Iterator<Item = MachineId> {
-        let [first, last] = [uuid::Uuid::nil(), uuid::Uuid::max()].map(|id| (node, MachineId::from_uuid(id)));
+        let [first, last] = [Uuid::nil(), Uuid::max()].map(|id| (node, MachineId::from_uuid(id)));
         self.indexes.by_owner.range(first..=last).map(|((_, id), ())| *id)
+    }
+
+    /// Returns the running and paused members of a private network.
+    pub fn members<'a>(&'a self, tenant: &Tenant, network: &str) -> impl Iterator<Item = MachineId> + use<'a> {
+        let key = |id| (tenant.clone(), network.to_owned(), MachineId::from_uuid(id));
+        self.indexes.members.range(key(Uuid::nil())..=key(Uuid::max())).map(|((_, _, id), ())| *id)
+    }
+
+    /// Returns the running and paused members of all private networks, each with the network.
+    pub fn memberships(&self) -> impl Iterator<Item = &(Tenant, String, MachineId)> {
+        self.indexes.members.keys()
+    }
+}
+
+impl State {
+    /// Returns the node that runs a listed machine, or is pausing or resuming it.
+    #[must_use]
+    pub fn node_of(&self, machine: MachineId) -> Option<NodeId> {
+        match self.owned.get(&machine)?.place {
+            Place::On { node, .. } => Some(node),
+            Place::Paused => self.taker(self.paused.get(&machine)?),
+            Place::Ended(_) => None,
+        }
+    }
+
+    /// Returns the members of a private network that are on a node, each with that node.
+    pub fn running_members<'a>(
+        &'a self,
+        tenant: &Tenant,
+        network: &str,
+    ) -> impl Iterator<Item = (MachineId, NodeId)> + use<'a> {
+        self.owned.members(tenant, network).filter_map(|member| Some((member, self.node_of(member)?)))
+    }
+
+    /// Returns the machines that the destination of a move has taken, and may still give back.
+    #[must_use]
+    pub fn moving_machines(&self) -> BTreeSet<MachineId> {
+        let taken = self.histories.handovers.values().filter(|handover| handover.stage == HandoverStage::Taken);
+        taken.filter(|handover| self.has_destination(handover)).map(|handover| handover.machine).collect()
     }
 }

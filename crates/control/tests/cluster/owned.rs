@@ -1,12 +1,13 @@
 //! The owners and the names of machines.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use control::State;
 use control::command::{Command, Refusal};
 use control::state::format::{LOG_FORMAT, NEWEST};
-use control::state::{Cause, HandoverStage, HistoryStep, NAME_LABEL, PauseStep, Place, Target, Transfer};
-use types::{MachineId, Name, Tenant};
+use control::state::{Cause, HandoverStage, HistoryStep, NAME_LABEL, PauseStep, Place, RecordChange, Target, Transfer};
+use types::{Digest, MachineId, Name, Tenant};
 use uuid::Uuid;
 
 use crate::{Cluster, key, node, node_facts};
@@ -58,6 +59,7 @@ impl Cluster {
             to,
             tenant: Tenant::default(),
             name: named.map(name),
+            networks: BTreeSet::new(),
             description: None,
         };
         Command::Transfer { node: node(by), incarnation: self.incarnation(by), transfers: vec![transfer] }
@@ -65,6 +67,13 @@ impl Cluster {
 
     fn transfer(&mut self, by: u128, number: u128, to: Target, named: Option<&str>) -> Result<(), Refusal> {
         self.run(self.transfer_of(by, number, to, named)).map(drop)
+    }
+
+    fn join(&mut self, by: u128, number: u128) -> Result<(), Refusal> {
+        let mut command = self.transfer_of(by, number, Target::Starting, None);
+        let Command::Transfer { transfers, .. } = &mut command else { unreachable!() };
+        transfers[0].networks.insert("shop".to_owned());
+        self.run(command).map(drop)
     }
 
     fn pause_step(&mut self, by: u128, number: u128, step: PauseStep) -> Result<(), Refusal> {
@@ -190,6 +199,56 @@ fn machines_that_an_older_version_has_paused_get_their_names() {
 
     let decoded: State = postcard::from_bytes(&postcard::to_vec(&replayed.state).unwrap()).unwrap();
     assert_eq!(decoded.owned.named(&Tenant::default(), &name("web")), Some(machine(8)));
+}
+
+#[test]
+fn members_of_a_network_start_resume_and_move_to_one_node() {
+    let on = |home, member| {
+        Err(Refusal::NetworkElsewhere { network: "shop".to_owned(), machine: machine(member), node: node(home) })
+    };
+    let mut cluster = Cluster::with_owners();
+    for number in 6..=8 {
+        cluster.join(1, number).unwrap();
+    }
+    assert_eq!(cluster.join(2, 9), on(1, 6));
+
+    let record = r#"{"terms":{"networks":[{"name":"shop"}]}}"#.to_owned().into();
+    cluster.pause_step(1, 8, PauseStep::Add { copies: vec![node(1)], record }).unwrap();
+    cluster.pause_step(1, 8, PauseStep::GiveBack).unwrap();
+    assert_eq!(cluster.pause_step(2, 8, PauseStep::Take), on(1, 6));
+
+    let ids = [6, 7].map(Uuid::from_u128);
+    for id in ids {
+        cluster.handover_step(1, HistoryStep::Offer { id, machine: MachineId::from_uuid(id), to: node(2) }).unwrap();
+    }
+    let advance = |stage| Command::MoveGroup { node: node(2), steps: ids.map(|id| HistoryStep::Advance(id, stage)).to_vec() };
+    assert_eq!(cluster.handover_step(2, HistoryStep::Advance(ids[0], HandoverStage::Taken)), on(1, 7));
+    cluster.run(advance(HandoverStage::Taken)).unwrap();
+    for by in 1..=2 {
+        assert_eq!(cluster.join(by, 9), Err(Refusal::NetworkInMove("shop".to_owned())));
+    }
+
+    cluster.run(advance(HandoverStage::Started)).unwrap();
+    assert_eq!(cluster.join(1, 9), on(2, 6));
+
+    // A resume chooses the node from its first step on.
+    cluster.declare_lost(2);
+    cluster.pause_step(3, 8, PauseStep::Take).unwrap();
+    assert_eq!(cluster.join(1, 9), on(3, 8));
+}
+
+#[test]
+fn network_with_members_is_not_removed() {
+    let change =
+        |old, new| Command::Records(Tenant::default(), vec![RecordChange { key: "farfork.network/shop".to_owned(), old, new }]);
+    let removal = change(Some(Digest::of(b"{}")), None);
+    let mut cluster = Cluster::with_owners();
+    cluster.run(change(None, Some("{}".to_owned().into()))).unwrap();
+
+    cluster.join(1, 7).unwrap();
+    assert_eq!(cluster.run(removal.clone()), Err(Refusal::NetworkInUse("shop".to_owned())));
+    cluster.transfer(1, 7, Target::Ended(Cause::Exit), None).unwrap();
+    cluster.run(removal).unwrap();
 }
 
 #[test]

@@ -24,6 +24,7 @@ use uuid::Uuid;
 use super::first_command::FirstSteps;
 use super::{Forks, Gone, first_command};
 use crate::batch;
+use crate::owners::Claim;
 
 const DEFAULT_MEMORY_BYTES: u64 = 64 << 20;
 const DEFAULT_VCPUS: u64 = 1;
@@ -53,19 +54,19 @@ impl Forks {
         }
 
         let volumes = spec.settings.opened_volumes();
-        let name = spec.settings.name.clone();
+        let is_named = spec.settings.name.is_some();
         let answer = self.reserve_and_start(spec).await?;
-        self.claim_name(&answer, name.as_ref()).await?;
+        self.claim_name(&answer, is_named).await?;
         self.run_first_steps(&steps, volumes, answer).await
     }
 
     /// Claims a new child under its name, or kills it. The claim follows the fork, because a spare child has its ID already.
-    async fn claim_name(&self, answer: &ForkAnswer, name: Option<&Name>) -> Result<(), OperationError> {
-        let (Some(child), Some(_)) = (answer.children.first(), name) else { return Ok(()) };
+    async fn claim_name(&self, answer: &ForkAnswer, is_named: bool) -> Result<(), OperationError> {
+        let Some(child) = answer.children.first().filter(|_| is_named) else { return Ok(()) };
         let guard = self.local.lock_machine(child.id).await;
-        let tenant = self.local.machine(child.id)?.tenant;
+        let record = self.local.machine(child.id)?.record();
 
-        let claimed = Box::pin(self.locator.owners.claim(&guard, &tenant, name)).await;
+        let claimed = Box::pin(self.locator.owners.claim(std::slice::from_ref(&guard), Claim::of_running(&record))).await;
         if claimed.is_err() {
             self.kill_children(vec![child.id], "the child cannot have its name").await;
             self.local.service().machines().forget_ended(&guard);
@@ -148,7 +149,7 @@ impl Forks {
         };
         match starting.await {
             Ok(Some(answer)) => {
-                self.claim_name(&answer, spec.settings.name.as_ref()).await?;
+                self.claim_name(&answer, spec.settings.name.is_some()).await?;
                 self.run_first_steps(&steps, Vec::new(), with_node(answer, member.node())).await.map(Some)
             }
             Ok(None) => Ok(None),

@@ -5,7 +5,8 @@
 //!  the copies' node                                                      admit ─▶ create all links ─▶ fork all
 //! ```
 //!
-//! A copy needs no entry in the log. Its node starts all its machines or kills them again, whatever happens to the requester.
+//! A copy has new networks, so it needs no claim, and is only reported. Its node starts all its machines or kills them again,
+//! whatever happens to the requester.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -297,6 +298,7 @@ impl Copies {
         };
         match started {
             Ok(mut images) => {
+                self.forks.networks.owners.report_promptly(&ids).await;
                 images.truncate(request.members.len());
                 tokio::spawn(Arc::clone(self).kill_if_source_is_lost(images, ids));
                 Ok(copies)

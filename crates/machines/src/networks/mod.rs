@@ -1,15 +1,10 @@
-//! Private networks (decision 109). A network is one of its tenant's records. Membership is stored only with each machine, so
-//! members are found by asking all nodes and reading the log's paused machines.
-//!
-//! The running members of a network are on one node. Whatever starts a member (a fork, a resume, a move or a rollback), or removes
-//! a network, takes these steps:
+//! Private networks (decision 109). A network is one of its tenant's records, and the log lists its members with the
+//! [owned machines](crate::owners). The log keeps the running members of a network on one node, and a network that has members.
+//! That node keeps their addresses distinct.
 //!
 //! ```text
-//!  reserve the networks on this node ─▶ survey ─▶ read the log ─▶ start or remove ─▶ release
+//!  reserve the networks on this node ─▶ claim the machines ─▶ read the log ─▶ choose addresses ─▶ start ─▶ release
 //! ```
-//!
-//! Of two such operations on different nodes, at least one sees the other's reservation or machine. If both see reservations, the
-//! node with the higher ID gives way.
 //!
 //! The networks of a group's copy have no records, and exist as long as they have members.
 
@@ -26,27 +21,27 @@ use api::wire::{CreateNetworkRequest, Network, NetworkJoin, NetworkMember, Netwo
 use api::{Caller, ErrorCode, NetworkName};
 use control::State;
 use control::command::{Command, Refusal};
-use control::state::{Life, RecordChange};
+use control::state::{Life, NETWORK_KEY_PREFIX, RecordChange, Target};
 use membership::forward::lost_others;
 use membership::placing::name_of;
 use membership::{ClusterError, LocalNode, OperationError};
-use node::NodeError;
 use node::guest_network::random_private_address;
 use node::service::ForkSpec;
 use node::settings::Record;
 use node::unix_ms;
+use node::{MachineGuard, NodeError};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use types::{Digest, MachineId, Name, NodeId, Secret, Tenant};
 
 pub(crate) use survey::Reservation;
-use survey::{Member, Purpose, Survey, Surveyor};
+use survey::{Member, Purpose, Surveyor};
 pub use survey::{NetworkRequest, NetworkUses};
 pub(crate) use units::Unit;
 
-/// The start of the keys of networks among a tenant's records.
-const KEY_PREFIX: &str = "farfork.network/";
-/// Time for which an operation waits for another that has reserved one of its networks, and the interval between its checks.
+use crate::owners::{Claim, Owners};
+
+/// Time for which an operation waits for another that brings its networks to a node, and the interval between its checks.
 pub(crate) const CONTENTION_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Time for which a machine waits to join a group while that is being copied, paused or moved, and the interval between its
@@ -61,7 +56,7 @@ const LABEL_BYTES_MAX: usize = 63;
 /// Returns the key of a network among its tenant's records.
 #[must_use]
 pub fn record_key(network: &str) -> String {
-    format!("{KEY_PREFIX}{network}")
+    format!("{NETWORK_KEY_PREFIX}{network}")
 }
 
 /// The value of a network's record, as JSON.
@@ -91,9 +86,8 @@ impl Arrivals<'_> {
     }
 }
 
-/// Permission to start members on this node. It must be kept until they are registered.
+/// The result of the checks for arriving members.
 struct Admission {
-    reservation: Reservation,
     addresses: Vec<Ipv4Addr>,
     has_way_out: bool,
 }
@@ -101,14 +95,15 @@ struct Admission {
 /// Creates, lists and removes private networks, and keeps their members on one node.
 pub struct Networks {
     local: Arc<LocalNode>,
+    pub(crate) owners: Arc<Owners>,
     surveyor: Surveyor,
 }
 
 impl Networks {
     /// Creates the service.
     #[must_use]
-    pub fn new(local: &Arc<LocalNode>) -> Arc<Self> {
-        Arc::new(Self { local: local.clone(), surveyor: Surveyor::new(local) })
+    pub fn new(local: &Arc<LocalNode>, owners: &Arc<Owners>) -> Arc<Self> {
+        Arc::new(Self { local: local.clone(), owners: owners.clone(), surveyor: Surveyor::new(local, owners) })
     }
 
     /// Creates a network. Its name may begin with `TENANT/`.
@@ -151,9 +146,9 @@ impl Networks {
 
         let mut networks = BTreeMap::new();
         for tenant in state.records.bytes.keys().filter(|tenant| caller.sees(tenant)) {
-            for (key, value) in state.records.with_prefix(tenant, KEY_PREFIX) {
+            for (key, value) in state.records.with_prefix(tenant, NETWORK_KEY_PREFIX) {
                 // A client may have written any record.
-                let (Ok(name), Some(stored)) = (Name::parse(&key[KEY_PREFIX.len()..]), decode(value)) else { continue };
+                let (Ok(name), Some(stored)) = (Name::parse(&key[NETWORK_KEY_PREFIX.len()..]), decode(value)) else { continue };
                 let name = NetworkName { tenant: tenant.clone(), name: name.into() };
                 let network = view(&name, &stored, members.remove(&name).unwrap_or_default());
                 networks.insert(name, network);
@@ -177,7 +172,6 @@ impl Networks {
     pub async fn remove_network(&self, caller: &Caller, given: &str) -> Result<Network, OperationError> {
         let name = parse_name(caller, given)?;
         let request = NetworkRequest::of_network(&name);
-        let _reservation = self.surveyor.reserve(&request, Purpose::Removal);
 
         // A machine that is being paused is in the log before it leaves its node, so the log is read last.
         let survey = self.surveyor.survey(&request).await?;
@@ -190,9 +184,8 @@ impl Networks {
         let (value, stored) = find(&state, &name)?;
         survey.check_complete(&state)?;
 
-        if count > 0 || survey.nodes_with(Purpose::Start).next().is_some() {
+        if count > 0 {
             let message = match count {
-                0 => format!("a machine is joining network {name}"),
                 1 => format!("network {name} has a member"),
                 _ => format!("network {name} has {count} members"),
             };
@@ -207,13 +200,12 @@ impl Networks {
     }
 
     /// Responds to another node's survey.
-    #[must_use]
-    pub fn serve(&self, request: &NetworkRequest) -> NetworkUses {
-        self.surveyor.uses_here(request)
+    pub async fn serve(&self, request: &NetworkRequest) -> NetworkUses {
+        self.surveyor.respond(request).await
     }
 
     /// Returns the node on which a member of these networks must run, if others have already chosen one. The result is only a
-    /// hint: that node decides. `machines` do not count. Fails if the members' node accepts no new machines.
+    /// hint: the log decides. `machines` do not count. Fails if the members' node accepts no new machines.
     pub(crate) async fn home(
         &self,
         tenant: &Tenant,
@@ -224,15 +216,22 @@ impl Networks {
             return Ok(None);
         }
         let request = NetworkRequest::of(tenant, joins);
-        if self.surveyor.uses_here(&request).holds(&request, machines) {
-            return self.check_home_is_open(self.local.id()).await.map(Some);
-        }
+        let began = Instant::now();
+        let members = loop {
+            let state = self.surveyor.survey(&request).await?.state;
+            let mut members = Vec::from_iter(joins.iter().flat_map(|join| state.running_members(tenant, &join.name)));
+            members.retain(|(member, _)| !machines.contains(member));
 
-        let survey = self.surveyor.survey(&request).await?;
-        let home = survey.running_members(machines).map(|(node, _)| node).min();
-        match home {
+            let moving = state.moving_machines();
+            if began.elapsed() > CONTENTION_TIMEOUT || !members.iter().any(|(member, _)| moving.contains(member)) {
+                break members;
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        };
+
+        match members.into_iter().map(|(_, node)| node).min_by_key(|node| (*node != self.local.id(), *node)) {
             Some(node) => self.check_home_is_open(node).await.map(Some),
-            None => Ok(survey.nodes_with(Purpose::Start).min()),
+            None => Ok(None),
         }
     }
 
@@ -249,8 +248,8 @@ impl Networks {
         Err(OperationError::new(ErrorCode::Refused, message, remedy))
     }
 
-    /// Checks that the new children of a fork may run on this node, and completes the fork with their addresses, their way out and a
-    /// reservation.
+    /// Checks that the new children of a fork may run on this node, and completes the fork with their IDs, their addresses, their way
+    /// out and a reservation.
     pub(crate) async fn admit_fork(&self, spec: &mut ForkSpec) -> Result<(), OperationError> {
         if spec.settings.networks().is_empty() {
             return Ok(());
@@ -258,25 +257,40 @@ impl Networks {
 
         let tenant = self.local.service().tenant_of(spec);
         let request = NetworkRequest::of(&tenant, spec.settings.networks());
-        let admission = Box::pin(self.admit(&tenant, request, Arrivals::New(spec.count))).await?;
+        let reservation = self.reserve_start(&request).await?;
+
+        if spec.settings.ids.is_empty() {
+            spec.settings.ids = (0..spec.count).map(|_| node::machine_id::new(self.local.id())).collect();
+        }
+        let guards = self.local.lock_machines(&spec.settings.ids).await;
+        let name = spec.settings.name.as_ref();
+        let claim = Claim { to: Target::Starting, tenant: &tenant, name, networks: spec.settings.networks() };
+        Box::pin(self.owners.claim(&guards, claim)).await?;
+
+        let admission = Box::pin(self.admit(&tenant, &request, &reservation, Arrivals::New(spec.count))).await?;
         spec.settings.is_way_out_borrowed |= admission.has_way_out && !spec.network;
         spec.network |= admission.has_way_out;
         spec.settings.set_private_addresses(admission.addresses);
-        spec.settings.reservation = Some(Arc::new(admission.reservation));
+        spec.settings.reservation = Some(Arc::new((reservation, guards)));
         Ok(())
     }
 
-    /// Checks that machines of one tenant may continue on this node: after a pause or a move, or in their successors.
+    /// Checks the networks and addresses of machines of one tenant that continue on this node: after a pause or a move, or in
+    /// their successors. The log checks their node when this one takes them.
     pub(crate) async fn admit_continued(&self, records: &[Record]) -> Result<Option<Reservation>, OperationError> {
         let Some(member) = records.iter().find(|record| !record.terms.networks.is_empty()) else { return Ok(None) };
         let request = NetworkRequest::of(&member.tenant, records.iter().flat_map(|record| &record.terms.networks));
-        Ok(Some(Box::pin(self.admit(&member.tenant, request, Arrivals::Continuing(records))).await?.reservation))
+        let reservation = self.reserve_start(&request).await?;
+
+        Box::pin(self.admit(&member.tenant, &request, &reservation, Arrivals::Continuing(records))).await?;
+        Ok(Some(reservation))
     }
 
     /// Checks that a machine of this node may be on these networks, and returns its address. The reservation must be kept until
     /// it is on them.
     pub(crate) async fn admit_joining(
         &self,
+        guard: &MachineGuard,
         machine: &Record,
         joins: &[NetworkJoin],
     ) -> Result<(Ipv4Addr, Option<Reservation>), OperationError> {
@@ -287,8 +301,16 @@ impl Networks {
             None => Arrivals::New(1),
         };
 
-        let admission = Box::pin(self.admit(&machine.tenant, NetworkRequest::of(&machine.tenant, joins), arrivals)).await?;
-        Ok((admission.addresses[0], Some(admission.reservation)))
+        let request = NetworkRequest::of(&machine.tenant, joins);
+        let reservation = self.reserve_start(&request).await?;
+
+        // The machine stays on its present networks if the change fails.
+        let networks = [&machine.terms.networks[..], joins].concat();
+        let claim = Claim { networks: &networks, ..Claim::to_start(machine) };
+        Box::pin(self.owners.claim(std::slice::from_ref(guard), claim)).await?;
+
+        let admission = Box::pin(self.admit(&machine.tenant, &request, &reservation, arrivals)).await?;
+        Ok((admission.addresses[0], Some(reservation)))
     }
 
     /// Returns whether one of these networks gives its members a way out. The local replica knows them once they have admitted a
@@ -308,22 +330,16 @@ impl Networks {
         self.surveyor.reserve(&request, Purpose::Start)
     }
 
+    /// Checks that the networks exist, and reserves distinct addresses. It follows the claim, after which no network is removed.
     async fn admit(
         &self,
         tenant: &Tenant,
-        request: NetworkRequest,
+        request: &NetworkRequest,
+        reservation: &Reservation,
         arrivals: Arrivals<'_>,
     ) -> Result<Admission, OperationError> {
-        let member = self.local.member()?;
-        let reservation = self.reserve_start(&request).await?;
-
-        // A member that runs here already keeps all others on this node, and keeps its networks from being removed.
         let machines = arrivals.machines();
-        if !self.surveyor.uses_here(&request).holds(&request, &machines) {
-            self.wait_for_turn(&request, &machines).await?;
-        }
-
-        let state = member.read().await?;
+        let state = self.local.member()?.read().await?;
         let everything = NetworkRequest::of_tenant(tenant);
         let mut members = survey::paused_members(&state, &everything);
         members.extend(self.surveyor.uses_here(&everything).members);
@@ -345,12 +361,12 @@ impl Networks {
         members.retain(|member| !machines.contains(&member.machine));
         let addresses = match arrivals {
             Arrivals::New(count) => {
-                check_distinct(&request, &members, None)?;
+                check_distinct(request, &members, None)?;
                 reservation.choose_addresses(|reserved| unused_addresses(count, &members, reserved))?
             }
             Arrivals::Joining(id, address) => {
-                check_distinct(&request, &members, Some((address, id)))?;
-                check_not_of_paused(&request, &members, address)?;
+                check_distinct(request, &members, Some((address, id)))?;
+                check_not_of_paused(request, &members, address)?;
                 reservation.choose_addresses(|_| Ok(vec![address]))?
             }
             Arrivals::Continuing(records) => {
@@ -361,7 +377,7 @@ impl Networks {
                 reservation.choose_addresses(|_| Ok(records.iter().filter_map(|record| record.private_address).collect()))?
             }
         };
-        Ok(Admission { reservation, addresses, has_way_out })
+        Ok(Admission { addresses, has_way_out })
     }
 
     /// Reserves networks for new members, once no operation holds their group.
@@ -380,35 +396,7 @@ impl Networks {
             tokio::time::sleep(HOLD_POLL_INTERVAL).await;
         }
     }
-
-    /// Waits until no other node has members of these networks or may start some, and no node is removing one of them.
-    async fn wait_for_turn(&self, request: &NetworkRequest, machines: &[MachineId]) -> Result<(), OperationError> {
-        let own = self.local.id();
-        let began = Instant::now();
-        loop {
-            let survey = self.surveyor.survey(request).await?;
-            let state = self.local.stale_state();
-            check_no_members_elsewhere(&survey, &state, request, own, machines)?;
-            survey.check_complete(&state)?;
-
-            let rival = survey.nodes_with(Purpose::Start).filter(|node| *node != own).min();
-            if rival.is_none() && survey.nodes_with(Purpose::Removal).next().is_none() {
-                return Ok(());
-            }
-            if let Some(node) = rival.filter(|node| *node < own) {
-                let message = format!("node {} is starting a member of the same private network", name_of(&state, node));
-                return Err(OperationError::new(ErrorCode::NetworkElsewhere, message, ELSEWHERE_REMEDY));
-            }
-            if began.elapsed() > CONTENTION_TIMEOUT {
-                return Err(contended());
-            }
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
-    }
 }
-
-const ELSEWHERE_REMEDY: &str =
-    "connected machines run on one node: omit --on, or bring them together with `farfork move` or `farfork network move`";
 
 /// Replaces one of a tenant's records. Returns `false` if it does not have the value `old`.
 pub(crate) async fn change_record(
@@ -428,22 +416,6 @@ pub(crate) async fn change_record(
 fn contended() -> OperationError {
     let message = "another request is still changing the members of the same private network";
     OperationError::new(ErrorCode::Busy, message, "retry when it has finished")
-}
-
-fn check_no_members_elsewhere(
-    survey: &Survey,
-    state: &State,
-    request: &NetworkRequest,
-    own: NodeId,
-    machines: &[MachineId],
-) -> Result<(), OperationError> {
-    for (node, member) in survey.running_members(machines).filter(|(node, _)| *node != own) {
-        if let Some(network) = request.shared_with(member) {
-            let message = format!("the members of network {network} run on node {}", name_of(state, node));
-            return Err(OperationError::new(ErrorCode::NetworkElsewhere, message, ELSEWHERE_REMEDY));
-        }
-    }
-    Ok(())
 }
 
 /// Checks that an arriving machine, and all that it can reach, have different addresses. Addresses are random, and unique on the

@@ -1,14 +1,13 @@
-//! Finds the members of private networks, and the operations that have reserved them, on all nodes.
+//! Gets the members of private networks from the nodes on which the log has them, and keeps this node's reservations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::wire::{GroupMember, Lifecycle, NetworkJoin, NetworkMember};
+use api::wire::{GroupMember, NetworkJoin, NetworkMember};
 use api::{ErrorCode, NetworkName};
 use control::State;
-use membership::labels::NETWORK;
 use membership::peers::{Call, Message};
 use membership::placing::name_of;
 use membership::{LocalNode, OperationError};
@@ -19,6 +18,8 @@ use storage::paused::record_of;
 use storage::saved::SavedMachine;
 use types::{MachineId, NodeId, Tenant};
 use uuid::Uuid;
+
+use crate::owners::Owners;
 
 /// Timeout for a node to respond to a survey.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -76,20 +77,11 @@ impl NetworkRequest {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct NetworkUses {
     pub(super) members: Vec<Member>,
-    reserved_for: BTreeSet<Purpose>,
 }
 
 impl NetworkUses {
     pub(super) fn running_members<'a>(&'a self, except: &'a [MachineId]) -> impl Iterator<Item = &'a Member> {
         self.members.iter().filter(move |member| member.is_running && !except.contains(&member.machine))
-    }
-
-    /// Whether each of the requested networks has a member here, other than `except`, that is not about to leave.
-    pub(super) fn holds(&self, request: &NetworkRequest, except: &[MachineId]) -> bool {
-        let staying: Vec<&Member> = self.running_members(except).filter(|member| member.is_staying).collect();
-        let has_member =
-            |network: &String| staying.iter().flat_map(|member| &member.networks).any(|join| join.name == *network);
-        request.networks.iter().flatten().all(has_member) && !self.reserved_for.contains(&Purpose::Removal)
     }
 }
 
@@ -102,8 +94,6 @@ pub(super) struct Member {
     pub(super) networks: Vec<NetworkJoin>,
     pub(super) address: Ipv4Addr,
     pub(super) is_running: bool,
-    /// Whether the machine is running, and is not being paused, moved or replaced.
-    is_staying: bool,
     /// The value that the machine shares with the others of its paused group.
     pub(super) paused_with: Option<Uuid>,
 }
@@ -119,7 +109,6 @@ impl Member {
             name: record.name.as_ref().map(ToString::to_string),
             networks: record.terms.networks,
             is_running: false,
-            is_staying: false,
             paused_with: record.paused_with,
         })
     }
@@ -135,11 +124,10 @@ impl Member {
 }
 
 /// The reason for a reservation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     Start,
-    Removal,
-    /// An operation on a whole group, which no machine may join meanwhile. It concerns only the group's node.
+    /// An operation on a whole group, which no machine may join meanwhile.
     Hold,
 }
 
@@ -151,7 +139,7 @@ struct Reserved {
 
 type Reservations = Arc<Mutex<BTreeMap<Uuid, Reserved>>>;
 
-/// Shows other operations that this one uses some networks, until it is dropped.
+/// Shows the other operations of this node that one uses some networks, until it is dropped.
 pub(crate) struct Reservation {
     id: Uuid,
     all: Reservations,
@@ -176,8 +164,10 @@ impl Drop for Reservation {
     }
 }
 
-/// The responses of all nodes that can have members, including this one.
+/// The responses of the nodes that have members, and of this one.
 pub(super) struct Survey {
+    /// The state after those nodes have reported their members.
+    pub(super) state: Arc<State>,
     uses: BTreeMap<NodeId, NetworkUses>,
     pub(super) silent: Vec<NodeId>,
 }
@@ -185,11 +175,6 @@ pub(super) struct Survey {
 impl Survey {
     pub(super) fn running_members<'a>(&'a self, except: &'a [MachineId]) -> impl Iterator<Item = (NodeId, &'a Member)> {
         self.uses.iter().flat_map(move |(node, uses)| uses.running_members(except).map(|member| (*node, member)))
-    }
-
-    /// Returns the nodes that have a reservation for this purpose.
-    pub(super) fn nodes_with(&self, purpose: Purpose) -> impl Iterator<Item = NodeId> {
-        self.uses.iter().filter(move |(_, uses)| uses.reserved_for.contains(&purpose)).map(|(node, _)| *node)
     }
 
     /// Returns all members with their nodes, oldest first. A machine that is being moved, paused or resumed appears once.
@@ -221,7 +206,7 @@ impl Survey {
         networks
     }
 
-    /// Checks that all nodes have responded.
+    /// Checks that all nodes with members have responded.
     pub(super) fn check_complete(&self, state: &State) -> Result<(), OperationError> {
         let Some(node) = self.silent.first() else { return Ok(()) };
         let message =
@@ -233,12 +218,13 @@ impl Survey {
 /// Keeps this node's reservations, and surveys the others.
 pub(super) struct Surveyor {
     local: Arc<LocalNode>,
+    owners: Arc<Owners>,
     reservations: Reservations,
 }
 
 impl Surveyor {
-    pub(super) fn new(local: &Arc<LocalNode>) -> Self {
-        Self { local: local.clone(), reservations: Arc::default() }
+    pub(super) fn new(local: &Arc<LocalNode>, owners: &Arc<Owners>) -> Self {
+        Self { local: local.clone(), owners: owners.clone(), reservations: Arc::default() }
     }
 
     pub(super) fn reserve(&self, networks: &NetworkRequest, purpose: Purpose) -> Reservation {
@@ -252,49 +238,52 @@ impl Surveyor {
         self.reservations.lock().values().any(|of| of.purpose == purpose && networks.overlaps(&of.networks))
     }
 
-    pub(super) fn uses_here(&self, request: &NetworkRequest) -> NetworkUses {
-        // Reservations are read first: one is released only after its machines have been registered.
-        let reservations = self.reservations.lock();
-        let reserved_for = reservations.values().filter(|of| request.overlaps(&of.networks)).map(|of| of.purpose).collect();
-        drop(reservations);
+    /// Returns the members of this node, after it has reported those that have ended.
+    pub(super) async fn respond(&self, request: &NetworkRequest) -> NetworkUses {
+        self.owners.report_members().await;
+        self.uses_here(request)
+    }
 
+    pub(super) fn uses_here(&self, request: &NetworkRequest) -> NetworkUses {
         let mut members = self.running_here();
         members.extend(SavedMachine::unrecorded(&self.local).into_iter().filter_map(|saved| Member::of(saved.record)));
 
         members.retain(|member| request.selects(member));
-        NetworkUses { members, reserved_for }
+        NetworkUses { members }
     }
 
     /// Returns the members of all tenants that run on this node.
     pub(super) fn running_here(&self) -> Vec<Member> {
-        let mut members = Vec::new();
-        for machine in self.local.service().machines().members() {
-            let is_staying = machine.is_live() && machine.lifecycle == Lifecycle::Running;
-            members.extend(Member::of(machine.record()).map(|member| Member { is_running: true, is_staying, ..member }));
-        }
-        members
+        let members = self.local.service().machines().members().into_iter().filter_map(|machine| Member::of(machine.record()));
+        members.map(|member| Member { is_running: true, ..member }).collect()
     }
 
     pub(super) async fn survey(&self, request: &NetworkRequest) -> Result<Survey, OperationError> {
         let member = self.local.member()?;
-        let state = member.consensus.stale();
         let call = &Call::of(request);
-        let ask = |node: NodeId| async move {
-            let response = tokio::time::timeout(member.timing.stretch(TIMEOUT), member.call(node, call, Duration::MAX)).await;
-            (node, response)
-        };
-        let responses = futures_util::future::join_all(member.others().into_iter().map(ask)).await;
+        let ask = |node: NodeId| async move { (node, member.call(node, call, member.timing.stretch(TIMEOUT)).await) };
 
-        let mut survey = Survey { uses: [(member.node(), self.uses_here(request))].into(), silent: Vec::new() };
-        for (node, response) in responses {
-            let can_have_members = state.nodes.get(&node).is_some_and(|node| node.facts.labels.contains_key(NETWORK));
-            match response {
-                Ok(Ok(uses)) => drop(survey.uses.insert(node, uses)),
-                _ if !can_have_members || member.has_stopped_empty(node) => {}
-                _ => survey.silent.push(node),
+        let mut uses = BTreeMap::from([(member.node(), self.respond(request).await)]);
+        let mut silent = Vec::new();
+
+        // Members may arrive on further nodes during the survey.
+        loop {
+            let state = member.read_or_stale().await;
+            let members = state.owned.memberships().filter(|(tenant, network, _)| request.includes(tenant, network));
+            let mut nodes = BTreeSet::from_iter(members.filter_map(|(_, _, machine)| state.node_of(*machine)));
+            nodes.retain(|node| !uses.contains_key(node) && !silent.contains(node));
+            if nodes.is_empty() {
+                return Ok(Survey { state, uses, silent });
+            }
+
+            for (node, response) in futures_util::future::join_all(nodes.into_iter().map(ask)).await {
+                match response {
+                    Ok(there) => drop(uses.insert(node, there)),
+                    Err(_) if member.has_stopped_empty(node) => drop(uses.insert(node, NetworkUses::default())),
+                    Err(_) => silent.push(node),
+                }
             }
         }
-        Ok(survey)
     }
 }
 

@@ -22,7 +22,7 @@ use storage::saved::SavedMachine;
 use types::{FullName, MachineId, Name};
 use uuid::Uuid;
 
-use super::Owners;
+use super::{Owners, names_of};
 use crate::pause::event;
 
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -34,8 +34,8 @@ const NAMED_AGE: Duration = Duration::from_secs(5);
 /// An entry takes no more machines once it has about this many bytes. It must stay below the limit of 1 MiB for requests.
 const BATCH_BYTES: usize = 256 << 10;
 const TRANSFER_BYTES: usize = 256;
-/// Time for which a kill waits for the log.
-const KILL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for which a request that needs no quorum waits for its report.
+const PROMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state of a machine in the registry.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -82,15 +82,28 @@ impl Owners {
         self.is_closed.store(true, Ordering::SeqCst);
     }
 
-    /// Reports machines that a client has killed. Without a quorum, that is left to [`Self::report_changes`].
-    pub(crate) async fn report_kills(&self, ids: &[MachineId]) {
+    /// Reports machines that a request has changed, before its response. Without a quorum, that is left to
+    /// [`Self::report_changes`].
+    pub(crate) async fn report_promptly(&self, ids: &[MachineId]) {
         if self.local.member().is_ok_and(|member| member.consensus.leader().is_some()) {
-            drop(tokio::time::timeout(KILL_TIMEOUT, Box::pin(self.report_now(ids))).await);
+            drop(tokio::time::timeout(PROMPT_TIMEOUT, Box::pin(self.report_now(ids))).await);
         }
     }
 
+    /// Like [`Self::report_promptly`], for the members of private networks that have ended or left them.
+    pub(crate) async fn report_members(&self) {
+        let state = self.local.stale_state();
+        let is_member = |id: &MachineId| state.owned.get(id).is_some_and(|listed| !listed.networks.is_empty());
+        let ids = Vec::from_iter(self.unsettled(&state).into_iter().filter(is_member));
+        self.report_promptly(&ids).await;
+    }
+
+    pub(super) async fn report_all(&self) -> Result<(), ClusterError> {
+        self.report_now(&self.unsettled(&self.local.stale_state())).await
+    }
+
     /// Tells the log what it lacks about these machines.
-    pub(super) async fn report_now(&self, ids: &[MachineId]) -> Result<(), ClusterError> {
+    async fn report_now(&self, ids: &[MachineId]) -> Result<(), ClusterError> {
         let member = self.local.member()?;
         match self.report(&member.consensus.stale(), ids).await {
             Err(ClusterError::Refused(_)) => self.report(&*member.read().await?, ids).await,
@@ -146,16 +159,19 @@ impl Owners {
     /// Returns the machines that may differ from the log. It copies no machine, because a node can have many thousands.
     fn unsettled(&self, state: &State) -> Vec<MachineId> {
         let own = self.local.id();
-        let of_user = |machine: &Machine| machine.purpose.is_user().then(|| (machine.forked.id, presence_of(machine)));
-        let known = BTreeMap::from_iter(self.local.service().machines().select(of_user));
+        let summary = |machine: &Machine| (machine.forked.id, (presence_of(machine), machine.terms.networks.len()));
+        let of_users = self.local.service().machines().select(|machine| machine.purpose.is_user().then(|| summary(machine)));
+        let known = BTreeMap::from_iter(of_users);
 
-        let is_settled = |id: &MachineId, presence: Presence| match state.owned.get(id).map(|listed| listed.place) {
-            None => presence != Presence::Due,
-            Some(Place::On { node, is_described, .. }) => node == own && is_described && presence != Presence::Ended,
-            Some(Place::Paused) => false,
-            Some(place @ Place::Ended(_)) => presence == Presence::Ended && place.owner() != Some(own),
+        let is_settled = |id: &MachineId, (presence, networks): (Presence, usize)| {
+            let Some(listed) = state.owned.get(id) else { return presence != Presence::Due };
+            match listed.place {
+                Place::On { node, .. } => node == own && presence != Presence::Ended && is_current(listed, networks),
+                Place::Paused => false,
+                Place::Ended(_) => presence == Presence::Ended && listed.place.owner() != Some(own),
+            }
         };
-        let differing = known.iter().filter(|(id, presence)| !is_settled(id, **presence)).map(|(id, _)| *id);
+        let differing = known.iter().filter(|(id, summary)| !is_settled(id, **summary)).map(|(id, _)| *id);
         differing.chain(state.owned.of_node(own).filter(|id| !known.contains_key(id))).collect()
     }
 
@@ -195,7 +211,7 @@ impl Owners {
             Some(place) if !place.is_open_to(own) => return Some(Difference::Superseded),
             Some(place) if has_ended && place.owner().is_some() => Target::Ended(Cause::Exit),
             _ if has_ended => return None,
-            Some(Place::On { is_described: true, .. }) => return None,
+            _ if listed.is_some_and(|listed| is_current(listed, machine.terms.networks.len())) => return None,
             None if presence_of(machine) != Presence::Due => return None,
             _ => Target::Running,
         };
@@ -213,6 +229,7 @@ impl Owners {
             to,
             tenant: machine.tenant.clone(),
             name: machine.name.clone(),
+            networks: names_of(&machine.terms.networks),
             description: Some(Entry::of(machine, own).encode()),
         }))
     }
@@ -300,6 +317,7 @@ impl Owners {
                 to: Target::Ended(Cause::Restart),
                 tenant: entry.machine.tenant.parse().map_err(NodeError::from)?,
                 name: entry.machine.name.as_deref().and_then(|name| Name::parse(name).ok()),
+                networks: names_of(&entry.machine.networks),
                 description: Some(entry.encode()),
             });
         }
@@ -311,6 +329,11 @@ impl Owners {
         }
         Ok(())
     }
+}
+
+/// Returns whether the log has all facts of a running machine. A machine joins a network only after a claim, so their number suffices.
+fn is_current(listed: &Owned, networks: usize) -> bool {
+    matches!(listed.place, Place::On { is_described: true, .. }) && listed.networks.len() == networks
 }
 
 fn presence_of(machine: &Machine) -> Presence {
@@ -335,6 +358,6 @@ fn end_of_absent(state: &State, id: MachineId, listed: &Owned, first_incarnation
         _ => Target::Ended(Cause::Restart),
     };
 
-    let tenant = listed.tenant.clone();
-    Transfer { machine: id, from: Some(listed.epoch), to, tenant, name: listed.name.clone(), description: None }
+    let Owned { tenant, name, networks, epoch, .. } = listed.clone();
+    Transfer { machine: id, from: Some(epoch), to, tenant, name, networks, description: None }
 }

@@ -116,7 +116,7 @@ pub fn events<'a>(old: &'a State, new: &'a State) -> impl Iterator<Item = Cluste
                 let (reason, detail) = end_of(new, listed)?;
                 ("machine.ended", Lifecycle::Ended, end.node, Some(reason.code().to_owned()), detail)
             }
-            (Some(end), Place::On { node, is_described: true, .. }) if !end.is_certain && end.node == node => {
+            (Some(end), Place::On { node, is_described: true, .. }) if end.certain_since.is_none() && end.node == node => {
                 ("machine.resumed", Lifecycle::Running, node, None, "its node is back, and still runs it".to_owned())
             }
             _ => return None,

@@ -35,7 +35,11 @@ impl Locks {
     pub(super) async fn acquire(&self, id: MachineId) -> MachineGuard {
         let lock = {
             let mut by_id = self.by_id.lock();
-            by_id.retain(|_, lock| lock.strong_count() > 0);
+            // A fork may hold thousands of locks, so unused ones are removed only before the map would grow.
+            if by_id.len() == by_id.capacity() {
+                by_id.retain(|_, lock| lock.strong_count() > 0);
+            }
+
             let lock = by_id.get(&id).and_then(Weak::upgrade).unwrap_or_default();
             by_id.insert(id, Arc::downgrade(&lock));
             lock

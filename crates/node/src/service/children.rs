@@ -67,13 +67,12 @@ impl Machines {
             Some(request) => self.start_spares(image, request, (spec, rules.as_ref()), claim_bytes, began),
             None => Vec::new(),
         };
-        let ids: Vec<MachineId> = match spec.settings.id {
-            Some(id) => vec![id],
-            None => (running.len() as u64..spec.count).map(|_| crate::machine_id::new(node)).collect(),
+        let ids: Vec<MachineId> = match spec.settings.ids.as_slice() {
+            [] => (running.len() as u64..spec.count).map(|_| crate::machine_id::new(node)).collect(),
+            ids => ids.to_vec(),
         };
         // A machine whose resume or move fails continues from its earlier state, so it must not run before it has its ports.
-        let mut opened =
-            spec.settings.id.filter(|_| is_resume).map(|id| self.open_ports(id, &spec.settings.ports)).transpose()?;
+        let mut opened = ids.first().filter(|_| is_resume).map(|id| self.open_ports(*id, &spec.settings.ports)).transpose()?;
         self.registry.starting(&ids);
         let _starting = DropGuard::new((), |()| self.registry.finish_starting(&ids));
         let fork = Fork { since: began, children: u32::try_from(ids.len()).unwrap_or(u32::MAX) };

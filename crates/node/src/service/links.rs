@@ -60,7 +60,7 @@ impl Machines {
     pub fn prepare_link(&self, spec: &ForkSpec) -> Result<(), NodeError> {
         let settings = &spec.settings;
         let address = settings.private_addresses.lock().last().copied();
-        let (Some(id), Some(address), Some(tenant)) = (settings.id, address, &spec.tenant) else { return Ok(()) };
+        let (&[id], Some(address), Some(tenant)) = (settings.ids.as_slice(), address, &spec.tenant) else { return Ok(()) };
 
         let namesake = settings.original.clone().unwrap_or_else(|| Namesake { id, name: settings.name.clone() });
         let membership = Membership { address, networks: attachments(tenant, &namesake, settings.networks()) };

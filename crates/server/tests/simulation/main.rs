@@ -226,6 +226,21 @@ mod scripted {
     }
 
     #[test]
+    fn names_and_networks_work_while_a_node_is_silent() {
+        assert_passes(Script::SilentNode);
+    }
+
+    #[test]
+    fn ends_are_listed_and_names_restored_after_a_restart() {
+        assert_passes(Script::Ends);
+    }
+
+    #[test]
+    fn a_node_gives_up_a_machine_that_another_owns() {
+        assert_passes(Script::Superseded);
+    }
+
+    #[test]
     fn a_refused_adoption_moves_nothing() {
         assert_passes(Script::Adoption);
     }

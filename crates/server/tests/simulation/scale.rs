@@ -21,6 +21,8 @@ use crate::world::{Messages, World};
 const VOTERS: usize = 3;
 /// Time in which the cluster finishes what a request has started.
 const SETTLE: Duration = Duration::from_secs(2);
+/// Age at which the log lists any machine.
+const OWNED_AGE: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(world: Arc<World>) -> Outcome {
     let (world, hosts) = (&world, world.hosts.lock().len());
@@ -44,7 +46,9 @@ pub(crate) async fn run(world: Arc<World>) -> Outcome {
     };
     let (forked, sent) = count(world, forks).await;
     record("requests for 10 remote forks", forked.map(|()| requests(&sent))?);
-    for (name, start, machines) in [("full", 0, &machines[..5]), ("short", 28, &machines[5..])] {
+    for (name, start, machines, wait) in [("full", 0, &machines[..5], Duration::ZERO), ("short", 28, &machines[5..], OWNED_AGE)]
+    {
+        sleep(wait).await;
         let ids: Vec<String> = machines.iter().map(|id| id.to_string()[start..].to_owned()).collect();
         let (found, sent) = count(world, process(other).run(|process| find(process, ids))).await;
         record(&format!("requests to find 5 machines by their {name} IDs"), found.map(|()| requests(&sent))?);
@@ -229,7 +233,7 @@ async fn run_job(world: &World, request: JobRequest) -> Result<usize, String> {
 async fn lose_workers(world: &Arc<World>, template: &str) -> Outcome {
     let voter = world.reach(1, 1).unwrap();
     let id = fork(Arc::clone(&voter), template, Some(format!("node-{VOTERS}"))).await?;
-    sleep(SETTLE).await;
+    sleep(OWNED_AGE + SETTLE).await;
     let reading = tokio::spawn(voter.run(move |process| async move {
         let mut reader = process.services.events.read_events(&admin(), EventsQuery::default()).await.map_err(text)?;
         let is_loss = |event: &ClusterEvent| event.machine == Some(id) && event.reason.as_deref() == Some("NODE_LOST");

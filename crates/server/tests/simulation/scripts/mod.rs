@@ -11,6 +11,7 @@ mod groups;
 mod keys;
 mod kills;
 mod machines;
+mod owners;
 mod recovery;
 mod replicas;
 mod restarts;
@@ -42,6 +43,9 @@ pub(crate) enum Script {
     Lifetimes,
     Labels,
     Names,
+    SilentNode,
+    Ends,
+    Superseded,
     Adoption,
     Backup,
     Recovery,
@@ -87,6 +91,9 @@ pub(crate) async fn run(world: Arc<World>, script: Script) -> Outcome {
             Script::Lifetimes => world.process(host).run(machines::race_lifetimes).await,
             Script::Labels => world.process(host).run(machines::try_internal_labels).await,
             Script::Names => world.process(host).run(machines::contend_for_a_name).await,
+            Script::SilentNode => world.process(0).run(owners::work_beside_a_silent_node).await,
+            Script::Ends => world.process(0).run(owners::keep_ends_across_a_restart).await,
+            Script::Superseded => world.process(0).run(owners::give_way_to_the_new_owner).await,
             Script::Adoption => world.process(host).run(machines::refuse_adoptions).await,
             Script::Overtaking => world.process(host).run(capacity::overtake_tasks).await,
             Script::FullMemory | Script::FullSlots => world.process(host).run(capacity::overtake_large_tasks).await,
