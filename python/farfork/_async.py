@@ -178,6 +178,8 @@ class AsyncClient(_Base):
     resume_network = awaitable(_Base._resume_network)
     move_network = awaitable(_Base._move_network)
     kill_network = awaitable(_Base._kill_network)
+    checkpoint_network = awaitable(_Base._checkpoint_network)
+    rollback_network = awaitable(_Base._rollback_network)
     snapshot_network = awaitable(_Base._snapshot_network)
     network_snapshots = awaitable(_Base._network_snapshots)
     fork_network_snapshot = awaitable(_Base._fork_network_snapshot)

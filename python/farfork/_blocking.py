@@ -163,6 +163,8 @@ class Client(_Base):
     resume_network = blocking(_Base._resume_network)
     move_network = blocking(_Base._move_network)
     kill_network = blocking(_Base._kill_network)
+    checkpoint_network = blocking(_Base._checkpoint_network)
+    rollback_network = blocking(_Base._rollback_network)
     snapshot_network = blocking(_Base._snapshot_network)
     network_snapshots = blocking(_Base._network_snapshots)
     fork_network_snapshot = blocking(_Base._fork_network_snapshot)

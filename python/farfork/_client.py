@@ -24,9 +24,9 @@ from ._builds import (
 from ._compat import Unpack
 from ._errors import Error, warn
 from ._events import EventCursor
-from ._history import Checkpoint, as_list, parse, parse_all
+from ._history import Checkpoint, Effect, as_list, parse, parse_all
 from ._http import Endpoint, query, segment
-from ._machines import BaseMachine, Terms, fields_of, kill_all, milliseconds, raise_first_failure, rate_limits_of
+from ._machines import BaseMachine, Terms, fields_of, id_of, kill_all, milliseconds, raise_first_failure, rate_limits_of
 from ._networks import Group, GroupSnapshot, Network, network_of
 from ._programs import arguments_of
 from ._tenants import Quota, Secret, TenantQuota, Usage
@@ -295,6 +295,16 @@ class BaseClient(ABC, Generic[N, M, G, J]):
     async def _move_network(self, name: str, on: str | None = None) -> Group[M]:
         """Moves a network's group to the node `on`, by default any other with room."""
         return self._group_of(await self._api.call("POST", f"/v1/networks/{segment(name)}/move", to=on))
+
+    async def _checkpoint_network(self, name: str, message: str | None = None) -> Checkpoint:
+        """Saves a network's group at one instant. Returns the checkpoint of its first machine, which stands for the whole."""
+        response = await self._api.call("POST", f"/v1/networks/{segment(name)}/checkpoint", message=message)
+        return parse(Checkpoint, response["checkpoints"][0])
+
+    async def _rollback_network(self, name: str, checkpoint: Checkpoint | str | None = None) -> list[Effect]:
+        """Returns a network's group to a checkpoint, by default the last one. Returns its effects since then."""
+        response = await self._api.call("POST", f"/v1/networks/{segment(name)}/rollback", checkpoint=id_of(checkpoint))
+        return parse_all(Effect, (effect for machine in response["machines"] for effect in machine["effects"]))
 
     async def _kill_network(self, name: str) -> None:
         """Kills the running and paused machines that a network connects. The networks of a copy end with them."""

@@ -189,6 +189,18 @@ export class Client {
     return new Group(this.#api, await this.#api.call("post", "/v1/networks/{name}/move", { path: { name }, body: { to: on } }));
   }
 
+  /** Saves a network's group at one instant. */
+  async checkpointNetwork(name: string, message?: string): Promise<Schemas["GroupCheckpoint"]> {
+    return this.#api.call("post", "/v1/networks/{name}/checkpoint", { path: { name }, body: { message } });
+  }
+
+  /** Returns a network's group to a checkpoint, by default the last one. Returns its effects since then. */
+  async rollbackNetwork(name: string, checkpoint?: Schemas["GroupCheckpoint"] | string): Promise<Schemas["Effect"][]> {
+    const body = { checkpoint: checkpoint && idOf(checkpoint) };
+    const { machines } = await this.#api.call("post", "/v1/networks/{name}/rollback", { path: { name }, body });
+    return machines.flatMap((machine) => machine.effects);
+  }
+
   /** Kills the running and paused machines that a network connects. The networks of a copy end with them. */
   async killNetwork(name: string): Promise<void> {
     await this.#api.call("post", "/v1/networks/{name}/kill", { path: { name } });

@@ -3,11 +3,15 @@
 use std::process::ExitCode;
 
 use api::client::Parsed;
-use api::wire::{CopiesAnswer, CopyGroupRequest, Group, GroupSnapshot, MoveRequest, ResumeGroupRequest, SnapshotRequest};
+use api::wire::{
+    CheckpointRequest, CopiesAnswer, CopyGroupRequest, Group, GroupRolledBack, GroupSnapshot, MoveRequest, ResumeGroupRequest,
+    RollbackRequest, SnapshotRequest,
+};
 use clap::{Args, Subcommand};
 
 use super::error::CliError;
-use super::names::{any_network, full_name};
+use super::history::{claims_table, effects_table};
+use super::names::{any_network, full_name, id};
 use super::network::remove_each;
 use super::node_names::NodeNames;
 use super::output::{ids, one_line, or_dash, short, table};
@@ -53,6 +57,28 @@ Examples:
         /// Node to move to [default: any other with room]
         #[arg(long, value_name = "NODE")]
         on: Option<String>,
+    },
+    /// Save all machines of a group at one instant, so that they can return to it
+    ///
+    /// Each machine gets a checkpoint, which `farfork log` lists. The ID of any of them stands for the whole.
+    #[command(after_help = "Example:\n  farfork network checkpoint shop -m 'before the migration'")]
+    Checkpoint {
+        #[command(flatten)]
+        group: GroupArgument,
+        /// Description for `farfork log`; at most 500 bytes
+        #[arg(short, long, value_name = "TEXT")]
+        message: Option<String>,
+    },
+    /// Return a group to a checkpoint, with the connections among its machines
+    ///
+    /// The machines keep their IDs. Those that have ended or are lost run again, and those that have joined since are unaffected.
+    #[command(after_help = "Examples:\n  farfork network rollback shop\n  farfork network rollback shop 5e1f09ab")]
+    Rollback {
+        #[command(flatten)]
+        group: GroupArgument,
+        /// ID of a checkpoint of the group [default: the last one in its history; for a lost group, its newest]
+        #[arg(value_parser = id)]
+        checkpoint: Option<String>,
     },
     /// Kill the running and paused machines that a network connects
     ///
@@ -148,6 +174,16 @@ pub(super) async fn run(command: Command, context: &Context) -> Result<ExitCode,
             let answer = with_progress("pausing", &network, client.pause_network(&network)).await?;
             context.output.answer(&answer.raw, || lines("paused", &answer.value))?;
         }
+        Command::Checkpoint { group: GroupArgument { network }, message } => {
+            let request = CheckpointRequest { message };
+            let answer = with_progress("saving", &network, client.checkpoint_network(&network, &request)).await?;
+            context.output.answer(&answer.raw, || format!("{}\n", short(&answer.value.id)))?;
+        }
+        Command::Rollback { group: GroupArgument { network }, checkpoint } => {
+            let request = RollbackRequest { checkpoint };
+            let answer = with_progress("rolling back", &network, client.roll_back_network(&network, &request)).await?;
+            context.output.answer(&answer.raw, || rollback_text(&network, &answer.value))?;
+        }
         Command::Kill(GroupArgument { network }) => {
             let answer = client.kill_network(&network).await?;
             context.output.answer(&answer.raw, || lines("killed", &answer.value))?;
@@ -207,6 +243,15 @@ fn lines(action: &str, group: &Group) -> String {
         text.push_str(&format!("{action} {} ({})\n", one_line(&member.service), short(member.machine.as_uuid())));
     }
     text
+}
+
+fn rollback_text(network: &str, answer: &GroupRolledBack) -> String {
+    let ids = Vec::from_iter(answer.machines.iter().map(|machine| short(machine.id.as_uuid())));
+    let effects = Vec::from_iter(answer.machines.iter().flat_map(|machine| machine.effects.clone()));
+    let claims = Vec::from_iter(answer.machines.iter().flat_map(|machine| machine.claims.clone()));
+
+    let summary = format!("{network} is back at {}, with {}", short(&answer.checkpoint), ids.join(", "));
+    format!("{summary}\n{}{}", effects_table(&effects), claims_table(&claims))
 }
 
 async fn print_snapshots(raw: &[u8], snapshots: &[GroupSnapshot], quiet: bool, context: &Context) -> Result<(), CliError> {

@@ -55,7 +55,7 @@ pub struct LogArguments {
 /// Later changes are discarded, unless a later checkpoint has them. Traffic to other hosts cannot be taken back, and is listed.
 ///
 /// A machine that was lost with its node runs again on any node with room, with the labels, lifetime, limits and network rules of
-/// its newest checkpoint. Every node of the cluster must respond for that, so remove a node that has stopped for good.
+/// its newest checkpoint. Its last node must have confirmed its end, so remove a node that has stopped for good.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  farfork rollback a3d9e37c\n  farfork rollback a3d9e37c 5e1f09ab")]
 pub struct RollbackArguments {
@@ -150,6 +150,9 @@ fn log_text(HistoryAnswer { events, checkpoints, effects, claims, .. }: &History
         let source = Uuid::try_parse(&source).map_or(source, |id| short(&id));
         let is_kept = checkpoints.iter().any(|checkpoint| checkpoint.id == event.id);
         let detail = match event.kind {
+            EventKind::Checkpoint if is_kept && event.group.is_some() => {
+                format!("{}  {} (with its group)", short(&event.id), message.unwrap_or_default())
+            }
             EventKind::Checkpoint if is_kept => format!("{}  {}", short(&event.id), message.unwrap_or_default()),
             EventKind::Checkpoint => format!("(removed)  {}", message.unwrap_or_default()),
             EventKind::Fork => message.map_or_else(|| format!("of image {source:.12}"), |name| format!("of {name}")),
@@ -195,7 +198,7 @@ pub(super) fn effects_table(effects: &[Effect]) -> String {
     if effects.is_empty() { String::new() } else { format!("\neffects that cannot be taken back:\n{table}") }
 }
 
-fn claims_table(claims: &[Claim]) -> String {
+pub(super) fn claims_table(claims: &[Claim]) -> String {
     let rows = claims
         .iter()
         .map(|of| [of.key.clone(), short(of.machine.as_uuid()), of.result.clone().unwrap_or_else(|| "-".to_owned())]);

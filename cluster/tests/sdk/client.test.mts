@@ -249,6 +249,10 @@ test("groups of machines on a network", async () => {
   assert.equal((await client.resumeNetwork("grouped", { on: "node-1" })).get("db").id, member.id);
   assert.equal((await client.moveNetwork("grouped", "node-0")).get("db").node, copy.get("db").node);
 
+  const checkpoint = await client.checkpointNetwork("grouped");
+  assert.deepEqual(await client.rollbackNetwork("grouped", checkpoint), []);
+  assert.equal((await member.log()).events.at(-1)?.kind, "rollback");
+
   const saved = await client.snapshotNetwork("grouped", "typed-seed");
   assert.deepEqual(await client.networkSnapshots(), [saved]);
   const [forked] = await client.forkNetworkSnapshot("typed-seed");

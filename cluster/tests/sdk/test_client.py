@@ -675,6 +675,12 @@ def test_groups() -> None:
         assert client.resume_network("shop", on="node-1")["db"] == db
         assert client.move_network("shop", "node-0")["app"].node == copy["app"].node
 
+        checkpoint = client.checkpoint_network("shop", "seeded")
+        db.write("/tmp/row", b"second")
+        assert client.rollback_network("shop", checkpoint) == [] and db.read("/tmp/row") == b"first"
+        client.remove_checkpoint(checkpoint)
+        assert app.log().checkpoints == db.log().checkpoints == []
+
         saved = client.snapshot_network("shop", "seeded")
         assert sorted(saved.services) == ["app", "db"] and client.network_snapshots() == [saved]
         (forked,) = client.fork_network_snapshot("seeded")

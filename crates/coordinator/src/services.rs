@@ -6,6 +6,7 @@ use std::time::Duration;
 use backup::Backups;
 use builds::Builds;
 use jobs::service::Jobs;
+use machines::adoptions::Adoptions;
 use machines::attachments::Attachments;
 use machines::backups::MachineBackups;
 use machines::checkpoints::Checkpoints;
@@ -99,6 +100,7 @@ pub struct Services {
     pub copies: Arc<Copies>,
     pub group_snapshots: Arc<GroupSnapshots>,
     pub rollbacks: Arc<Rollbacks>,
+    pub adoptions: Arc<Adoptions>,
     pub merges: Arc<Merges>,
     pub machine_backups: Arc<MachineBackups>,
     pub history_requests: Arc<HistoryRequests>,
@@ -177,14 +179,28 @@ impl Services {
             Arc::new(Attachments::new(local.clone(), quotas.clone(), volumes.clone(), locator.clone(), machines.clone()));
         let moves = Arc::new(Moves::new(local.clone(), histories.clone(), checkpoints.clone(), volumes.clone(), forks.clone()));
         let joins = Arc::new(Joins::new(local.clone(), locator.clone(), checkpoints.clone(), networks.clone()));
-        let groups = Arc::new(Groups::new(networks.clone(), pauses.clone(), moves.clone(), machines.clone()));
         let copies = Arc::new(Copies::new(local.clone(), forks.clone()));
         let group_snapshots =
             Arc::new(GroupSnapshots::new(local.clone(), quotas.clone(), templates.clone(), forks.clone(), copies.clone()));
         let rollbacks = Arc::new(Rollbacks::new(
             local.clone(),
-            images.clone(),
             volumes.clone(),
+            locator.clone(),
+            histories.clone(),
+            checkpoints.clone(),
+            forks.clone(),
+        ));
+        let groups = Arc::new(Groups::new(
+            networks.clone(),
+            pauses.clone(),
+            moves.clone(),
+            machines.clone(),
+            checkpoints.clone(),
+            rollbacks.clone(),
+        ));
+        let adoptions = Arc::new(Adoptions::new(
+            local.clone(),
+            images.clone(),
             locator.clone(),
             histories.clone(),
             checkpoints.clone(),
@@ -209,14 +225,8 @@ impl Services {
             checkpoints.clone(),
             inspector.clone(),
         ));
-        let machine_backups = Arc::new(MachineBackups::new(
-            local.clone(),
-            templates.clone(),
-            volumes.clone(),
-            histories.clone(),
-            checkpoints.clone(),
-            copies.clone(),
-        ));
+        let machine_backups =
+            Arc::new(MachineBackups::new(local.clone(), templates.clone(), histories.clone(), checkpoints.clone()));
         let history_requests =
             Arc::new(HistoryRequests::new(local.clone(), moves.clone(), rollbacks.clone(), inspector.clone(), merges.clone()));
         let builds = Arc::new(Builds::new(
@@ -289,6 +299,7 @@ impl Services {
             copies,
             group_snapshots,
             rollbacks,
+            adoptions,
             merges,
             machine_backups,
             history_requests,

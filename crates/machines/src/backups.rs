@@ -19,18 +19,15 @@ use membership::forward::lost_others;
 use membership::peers::{MachineRequest, Message};
 use membership::{LocalNode, OperationError};
 use node::history;
-use node::service::Capture;
 use node::settings::Record;
 use serde::{Deserialize, Serialize};
 use storage::templates::Templates;
-use storage::volumes::Volumes;
 use types::{MachineId, NodeId, Secret, Tenant};
 use uuid::Uuid;
 
 use crate::batch;
 use crate::broadcast::{MovesFrom, broadcast};
-use crate::checkpoints::{Checkpoints, encode};
-use crate::groups::Copies;
+use crate::checkpoints::{Checkpoints, Stored, encode};
 use crate::history::{Histories, history_in};
 
 /// Timeout for another node to list its machines.
@@ -108,10 +105,8 @@ pub fn is_from_backup(encoded: &Secret) -> bool {
 pub struct MachineBackups {
     local: Arc<LocalNode>,
     templates: Arc<Templates>,
-    volumes: Arc<Volumes>,
     histories: Arc<Histories>,
     checkpoints: Arc<Checkpoints>,
-    copies: Arc<Copies>,
 }
 
 impl MachineBackups {
@@ -182,7 +177,7 @@ impl MachineBackups {
 
     async fn stage_here(&self, request: StageRequest) -> Result<Vec<Record>, OperationError> {
         let mut guards = Vec::new();
-        let mut members = Vec::new();
+        let mut ids = Vec::new();
         for (id, checkpoint) in request.checkpoints {
             let guard = self.histories.locator().lock_here(id).await?;
             let machine = self.local.machine(id)?;
@@ -190,48 +185,20 @@ impl MachineBackups {
                 // The restored checkpoint must not start a second copy.
                 self.histories.locator().owners.own(&guard).await?;
                 self.local.until_settled(machine.image).await?;
-                let record = self.local.host().run_read_only(move |service| service.machines().full_record(id)).await?;
                 guards.push(guard);
-                members.push((record, checkpoint));
+                ids.push(checkpoint);
             }
         }
 
-        let ids: Vec<MachineId> = members.iter().map(|(record, _)| record.id).collect();
-        let admitting = self.local.host().run_mutating(move |service| match ids.as_slice() {
-            [] => Ok(()),
-            [id] => service.admit_snapshot(*id),
-            ids => service.admit_captures(ids, 0),
-        });
-        admitting.await?;
-
-        let captures = self.copies.capture_at_once(&guards).await?;
-        let mut saves = Vec::new();
-        for ((record, checkpoint), capture) in members.into_iter().zip(captures.clone()) {
-            saves.push(self.save(record, checkpoint, capture));
-        }
-
-        let saved = batch::complete(saves).await;
-        if saved.is_err() {
-            self.copies.discard(captures).await;
-        }
-        saved
+        let stored = self.checkpoints.store(&guards, &ids).await?;
+        batch::complete(stored.into_iter().zip(ids).map(|(stored, id)| self.keep(stored, id))).await
     }
 
-    /// Saves the capture of a machine. Returns its record, with the versions of its volumes.
-    async fn save(&self, mut record: Record, checkpoint: Uuid, capture: Capture) -> Result<Record, OperationError> {
-        let name = names::checkpoint(&record.tenant, checkpoint);
-        let named = name.clone();
-        let saving = self.templates.store_checkpoint(&name, move |service| {
-            service.save_capture(&capture, &named, true)?;
-            Ok(service.images().image(&capture.image().to_string())?.image.facts.volumes)
-        });
-        let (mounts, stored) = saving.await?;
-        self.volumes.local_volumes()?.record_checkpoint(&mut record, &mounts).await?;
-
-        // An image without a record would expire before a slow destination has it.
+    /// Records an image, which would otherwise expire before a slow destination has it. Returns its machine's record.
+    async fn keep(&self, stored: Stored, checkpoint: Uuid) -> Result<Record, OperationError> {
         let owner = MachineId::from_uuid(checkpoint);
-        self.checkpoints.publish(stored, checkpoint, &name.tenant, owner, NO_HISTORY.to_owned().into()).await?;
-        Ok(record)
+        self.checkpoints.publish(stored.file, checkpoint, &stored.record.tenant, owner, NO_HISTORY.to_owned().into()).await?;
+        Ok(stored.record)
     }
 
     /// Makes room for a restored checkpoint, without removing one that is kept.

@@ -1,12 +1,16 @@
 //! Checkpoints. The image of each is a hidden template, which is stored and replicated like any other.
+//!
+//! The checkpoint of a group is one of each machine, from one instant. Each of these [parts] also serves its machine alone.
 
+pub(crate) mod parts;
 mod retention;
 
+use std::slice::from_ref;
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::Caller;
-use api::wire::{Checkpoint, Event, EventKind, ForkPurpose, History, HistoryAnswer, Inheritance};
+use api::wire::{Checkpoint, Event, EventKind, ForkPurpose, GroupPart, History, HistoryAnswer, Inheritance};
 use control::State;
 use control::catalog::names;
 use control::command::{NewCheckpoint, Refusal};
@@ -14,6 +18,7 @@ use control::state::{self, HistoryStep, ImageKey};
 use membership::background::run_to_completion;
 use membership::{ClusterError, LocalNode, Membership, OperationError};
 use node::history::{self, Ancestor};
+use node::service::Capture;
 use node::settings::Record;
 use node::{MachineGuard, NodeError, ShortId};
 use serde::{Deserialize, Serialize};
@@ -28,7 +33,7 @@ use uuid::Uuid;
 use crate::claims::claims_of;
 use crate::error::HistoryError;
 use crate::history::{Histories, history_in};
-use crate::standalone;
+use crate::{batch, captures, standalone};
 
 const MESSAGE_BYTES_MAX: usize = 500;
 /// Interval at which a node notes the ends of its machines in their checkpoints, and the leader renews the kept ones.
@@ -42,6 +47,13 @@ pub(crate) struct Saved {
     pub(crate) view: Checkpoint,
     /// Its last event is the checkpoint.
     pub(crate) history: History,
+}
+
+/// The image of a checkpoint in this node's store, which the log does not list yet.
+pub(crate) struct Stored {
+    /// The machine at that instant, with its history and the versions of its volumes.
+    pub(crate) record: Record,
+    pub(crate) file: StoredCheckpoint,
 }
 
 /// The JSON of a checkpoint in the log.
@@ -158,71 +170,145 @@ impl Checkpoints {
         given: &str,
         message: Option<String>,
     ) -> Result<Checkpoint, OperationError> {
+        let id = self.local.service().machines().id_of(given, caller.tenant())?;
+        let this = Arc::clone(self);
+        let saving = async move {
+            let guard = this.histories.locator().lock_here(id).await?;
+            this.save(from_ref(&guard), message, false).await
+        };
+        Ok(self.save_with_copies(saving).await?.remove(0))
+    }
+
+    /// Runs a call of [`Self::save`] to its end, and waits until other nodes have their copies. Their wait needs no lock.
+    pub(crate) async fn save_with_copies(
+        &self,
+        saving: impl Future<Output = Result<Vec<(Checkpoint, FullName)>, OperationError>> + Send + 'static,
+    ) -> Result<Vec<Checkpoint>, OperationError> {
+        self.histories.read_state().await?;
+        let (checkpoints, names): (Vec<Checkpoint>, Vec<FullName>) = run_to_completion(saving).await?.into_iter().unzip();
+
+        batch::complete(names.iter().map(|name| wait_for_copies(&self.local, name))).await?;
+        Ok(checkpoints)
+    }
+
+    /// Saves checkpoints of machines at one instant, all or none. Returns each with the name of its image.
+    pub(crate) async fn save(
+        &self,
+        guards: &[MachineGuard],
+        message: Option<String>,
+        is_group: bool,
+    ) -> Result<Vec<(Checkpoint, FullName)>, OperationError> {
         if message.as_ref().is_some_and(|message| message.len() > MESSAGE_BYTES_MAX) {
             return Err(OperationError::Invalid(format!("the message is longer than {MESSAGE_BYTES_MAX} bytes")));
         }
-        let id = self.local.service().machines().id_of(given, caller.tenant())?;
-        let this = Arc::clone(self);
-        self.histories.read_state().await?;
-        let saving = run_to_completion(async move {
-            let guard = this.histories.locator().lock_here(id).await?;
-            this.save(&guard, message).await
-        });
-        let (checkpoint, name) = saving.await?;
+        batch::complete(guards.iter().map(|guard| self.prepare(guard.id()))).await?;
 
-        wait_for_copies(&self.local, &name).await?;
-        Ok(checkpoint)
+        let mut events = Vec::<Event>::new();
+        for guard in guards {
+            let mut event = Event { message: message.clone(), ..history::event(EventKind::Checkpoint, guard.id(), None) };
+            if is_group {
+                let id = events.first().unwrap_or(&event).id;
+                let networks = self.local.machine(guard.id())?.terms.networks.iter().map(|join| join.name.clone()).collect();
+                event.group = Some(GroupPart { id, machines: guards.len(), networks });
+            }
+            events.push(event);
+        }
+
+        let ids = Vec::from_iter(events.iter().map(|event| event.id));
+        let stored = self.store(guards, &ids).await?;
+        let members = guards.iter().zip(&events).zip(stored);
+        let (saved, mut failure) =
+            batch::partition(members.map(|((guard, event), stored)| self.record(guard, event, stored))).await;
+
+        if failure.is_none() {
+            failure = self.add_events(guards, events).err().map(OperationError::from);
+        }
+        let Some(error) = failure else { return Ok(saved) };
+
+        // The request fails, so it must not leave a checkpoint.
+        for (checkpoint, name) in saved {
+            self.remove_saved(&name.tenant, checkpoint.id).await?;
+        }
+        Err(error)
     }
 
-    /// Saves a checkpoint on this node. Returns it with the name of its image.
-    pub(crate) async fn save(
-        &self,
-        guard: &MachineGuard,
-        message: Option<String>,
-    ) -> Result<(Checkpoint, FullName), OperationError> {
-        let id = guard.id();
+    /// Adds the events of checkpoints to the histories of their machines. Fails only if all have ended meanwhile.
+    fn add_events(&self, guards: &[MachineGuard], events: Vec<Event>) -> Result<(), NodeError> {
+        let added =
+            guards.iter().zip(events).map(|(guard, event)| self.local.service().machines().add_event(guard, event, &[]));
+        added.reduce(Result::or).unwrap_or(Ok(()))
+    }
+
+    /// Checks that a machine may have another checkpoint.
+    async fn prepare(&self, id: MachineId) -> Result<(), OperationError> {
         let machine = self.local.machine(id)?;
-        let tenant = machine.tenant.clone();
         self.volumes.check_copyable(&machine).await?;
-        self.quotas.check_storage_quota(&tenant).await?;
-        retention::to_rotate(&self.local.stale_state(), &tenant, Some(id))?;
+        self.quotas.check_storage_quota(&machine.tenant).await?;
+        retention::to_rotate(&self.local.stale_state(), &machine.tenant, Some(id))?;
         self.local.until_settled(machine.image).await?;
 
         // After a crash, the checkpoint can be rolled back to and merged, but the state at the branch is gone.
         self.keep_branch_state(id).await;
+        Ok(())
+    }
 
-        let event = Event { message, ..history::event(EventKind::Checkpoint, id, None) };
-        let name = names::checkpoint(&tenant, event.id);
-        let named = name.clone();
-        let mut record = machine.purpose.is_user().then(|| machine.record());
-        let saving = self.templates.store_checkpoint(&name, move |service| {
-            let history = service.machines().history_of(&machine);
-            service.admit_snapshot(id)?;
-            Ok((history, service.snapshot(id, &named, true)?.image.facts.volumes))
+    /// Captures machines at one instant, and stores their images as those of the checkpoints `ids`.
+    pub(crate) async fn store(&self, guards: &[MachineGuard], ids: &[Uuid]) -> Result<Vec<Stored>, OperationError> {
+        let machines = Vec::from_iter(guards.iter().map(MachineGuard::id));
+        let admitting = self.local.host().run_mutating(move |service| {
+            service.admit_captures(&machines, 0)?;
+            machines.iter().map(|id| service.machines().full_record(*id)).collect::<Result<Vec<Record>, NodeError>>()
         });
-        let ((history, mounts), stored) = saving.await?;
+        let records = admitting.await?;
 
-        let history = history::with_event(&history, event.clone());
-        if let Some(record) = &mut record {
-            self.volumes.local_volumes()?.record_checkpoint(record, &mounts).await?;
+        let captures = captures::at_once(&self.local, guards, false).await?;
+        let members = records.into_iter().zip(ids).zip(captures.clone());
+        let stored = batch::complete(members.map(|((record, id), capture)| self.store_capture(record, *id, capture))).await;
+        if stored.is_err() {
+            captures::discard(&self.local, captures).await;
         }
-        self.publish(stored, event.id, &tenant, id, encode(&history, record.as_ref(), false)).await?;
+        stored
+    }
 
-        if let Err(ended) = self.local.service().machines().add_event(guard, event.clone(), &[]) {
-            // The request fails, so it must not leave a checkpoint.
-            self.remove_saved(&name.tenant, event.id).await?;
-            return Err(ended.into());
+    async fn store_capture(&self, mut record: Record, id: Uuid, capture: Capture) -> Result<Stored, OperationError> {
+        let name = names::checkpoint(&record.tenant, id);
+        let named = name.clone();
+        let saving = self.templates.store_checkpoint(&name, move |service| {
+            service.save_capture(&capture, &named, true)?;
+            Ok(service.images().image(&capture.image().to_string())?.image.facts.volumes)
+        });
+        let (mounts, file) = saving.await?;
+
+        if self.local.machine(record.id)?.purpose.is_user() {
+            self.volumes.local_volumes()?.record_checkpoint(&mut record, &mounts).await?;
         }
+        Ok(Stored { record, file })
+    }
 
-        let Event { id: checkpoint, unix_ms, message, .. } = event;
-        Ok((Checkpoint { id: checkpoint, machine: id, unix_ms, message, template: name.to_string() }, name))
+    /// Records the checkpoint of one machine in the log.
+    async fn record(
+        &self,
+        guard: &MachineGuard,
+        event: &Event,
+        stored: Stored,
+    ) -> Result<(Checkpoint, FullName), OperationError> {
+        let machine = guard.id();
+        let history = history::with_event(&history_in(&stored.record), event.clone());
+        let record = Record { history: None, ..stored.record };
+        let is_user = self.local.machine(machine)?.purpose.is_user();
+        self.publish(stored.file, event.id, &record.tenant, machine, encode(&history, is_user.then_some(&record), false))
+            .await?;
+
+        let name = names::checkpoint(&record.tenant, event.id);
+        let message = event.message.clone();
+        Ok((Checkpoint { id: event.id, machine, unix_ms: event.unix_ms, message, template: name.to_string() }, name))
     }
 
     /// Saves a running machine that another is about to replace, as a checkpoint. Outside a cluster, which has no checkpoints, it
     /// becomes a template, whose name is returned.
     pub(crate) async fn save_replaced(&self, guard: &MachineGuard) -> Result<Option<FullName>, OperationError> {
         if self.local.member().is_ok() {
-            return self.save(guard, None).await.map(|_| None);
+            return self.save(from_ref(guard), None, false).await.map(|_| None);
         }
 
         let id = guard.id();
@@ -395,29 +481,34 @@ impl Checkpoints {
         Ok(())
     }
 
-    /// Removes a checkpoint.
+    /// Removes a checkpoint, with the other parts if it is of a group.
     ///
     /// # Errors
     /// Fails if the checkpoint is not found, or without a quorum.
     pub async fn remove_checkpoint(&self, caller: &Caller, given: &str) -> Result<Checkpoint, OperationError> {
         let state = self.local.member()?.read().await?;
         let saved = find_checkpoint(&state, caller, given)?;
-        self.pass_on_lifetime(&state, &saved.view).await?;
-        self.remove_saved(&saved.tenant, saved.view.id).await?;
+
+        // The named part goes last, so that the request can be repeated after a failure.
+        let others = parts::all_of(&state, &saved).into_iter().filter(|part| part.view.id != saved.view.id);
+        for Checkpoint { id, machine, .. } in Vec::from_iter(others.map(|part| part.view).chain([saved.view.clone()])) {
+            self.pass_on_lifetime(&state, machine, id).await?;
+            self.remove_saved(&saved.tenant, id).await?;
+        }
         Ok(saved.view)
     }
 
     /// Copies a machine's lifetime from its newest checkpoint, if that is about to be removed, to the one before.
-    async fn pass_on_lifetime(&self, state: &State, removed: &Checkpoint) -> Result<(), OperationError> {
-        let last_two: Vec<Saved> = checkpoints_of(state, removed.machine).rev().take(2).collect();
+    async fn pass_on_lifetime(&self, state: &State, machine: MachineId, removed: Uuid) -> Result<(), OperationError> {
+        let last_two: Vec<Saved> = checkpoints_of(state, machine).rev().take(2).collect();
         if let [newest, previous] = last_two.as_slice()
-            && newest.view.id == removed.id
-            && let Some(record) = record_in(state, removed.id)
+            && newest.view.id == removed
+            && let Some(record) = record_in(state, removed)
             && let Some(old) = record_in(state, previous.view.id)
             && old.terms.lifetime_ms != record.terms.lifetime_ms
         {
             let encoded = encode(&previous.history, Some(&with_volumes_of(old, &record)), false);
-            self.add_checkpoint(previous.view.id, previous.tenant.clone(), Some(removed.machine), encoded).await?;
+            self.add_checkpoint(previous.view.id, previous.tenant.clone(), Some(machine), encoded).await?;
         }
         Ok(())
     }

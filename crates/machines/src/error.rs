@@ -18,6 +18,14 @@ pub(crate) enum HistoryError {
     NoCheckpoint(MachineId),
     #[error("machine {id} does not descend from any checkpoint; its checkpoint {checkpoint} was left behind")]
     CheckpointLeftBehind { id: MachineId, checkpoint: Uuid },
+    #[error("the group of network {0} has no checkpoint")]
+    NoGroupCheckpoint(String),
+    #[error("checkpoint {checkpoint} was not made of the group of network {network}")]
+    NotOfGroup { checkpoint: Uuid, network: String },
+    #[error(
+        "checkpoint {checkpoint} has only {found} of its {machines} machines: the others have expired, or were never saved"
+    )]
+    PartsMissing { checkpoint: Uuid, found: usize, machines: usize },
     #[error("no template, machine or checkpoint {0:?} found")]
     UnknownSide(String),
     #[error("{0} and {1} have no known common ancestor")]
@@ -62,6 +70,7 @@ impl ServiceError for HistoryError {
             Self::UnknownCheckpoint(_) | Self::NoCheckpoint(_) | Self::CheckpointLeftBehind { .. } => {
                 ErrorCode::UnknownCheckpoint
             }
+            Self::NoGroupCheckpoint(_) | Self::NotOfGroup { .. } | Self::PartsMissing { .. } => ErrorCode::UnknownCheckpoint,
             Self::UnknownSide(_) => ErrorCode::UnknownMachine,
             Self::Unrelated(..) | Self::AncestorGone(_) => ErrorCode::NoAncestor,
             Self::Unfit { .. } | Self::PathInMount { .. } | Self::LinkLoop(_) => ErrorCode::Refused,
@@ -80,6 +89,10 @@ impl ServiceError for HistoryError {
             Self::UnknownCheckpoint(_) => "`farfork log ID` lists a machine's checkpoints, which are kept for 7 days",
             Self::NoCheckpoint(_) => "save one with `farfork checkpoint ID`",
             Self::CheckpointLeftBehind { .. } => "name the checkpoint to return to it: farfork rollback ID CHECKPOINT",
+            Self::NoGroupCheckpoint(_) => "save one with `farfork network checkpoint NETWORK`",
+            Self::NotOfGroup { .. } | Self::PartsMissing { .. } => {
+                "name another one from `farfork log MACHINE`, or roll back single machines with `farfork rollback`"
+            }
             Self::UnknownSide(_) => "`farfork ls`, `farfork template ls` and `farfork log ID` list them",
             Self::Unrelated(..) | Self::AncestorGone(_) => {
                 "name a checkpoint or template to start from: farfork diff OLD NEW, or farfork merge --base OLD"

@@ -2,11 +2,13 @@
 //! groups. It knows neither builds nor jobs.
 #![forbid(unsafe_code)]
 
+pub mod adoptions;
 mod arrivals;
 pub mod attachments;
 pub mod backups;
 mod batch;
 mod broadcast;
+mod captures;
 pub mod checkpoints;
 pub mod claims;
 mod error;

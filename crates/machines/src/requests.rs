@@ -50,9 +50,7 @@ impl HistoryRequests {
                     this.merges.save_merge_state_here(id, state, pair).await.map(|()| None)
                 }
                 HistoryRequest::Move(id, to) => this.moves.move_with_volumes(&Unit::Machine(id), to, None).await.map(|_| None),
-                HistoryRequest::Restore(id, checkpoint) => {
-                    Box::pin(this.rollbacks.restore_here(id, checkpoint)).await.map(|()| None)
-                }
+                HistoryRequest::Restore(targets) => this.rollbacks.return_here(&targets, true).await.map(|_| None),
                 HistoryRequest::CopyVolumes(terms) => this.moves.copy_volumes(&terms).await.map(|()| None),
                 HistoryRequest::ReserveRoom(id, request) => this.moves.reserve_here(id, request).await.map(|()| None),
                 HistoryRequest::Receive(arrival) => this.moves.receive(vec![*arrival]).await.map(|()| None),

@@ -1,128 +1,108 @@
-//! Rollbacks and adoptions. In both, a running machine takes over the ID of another, which is killed only then.
+//! Rollbacks. A child of a checkpoint takes over the ID of a machine, which is killed only then.
 //!
-//! A restore is the rollback of a machine that no node has any more. Its node first [claims](crate::owners) the machine, which the
-//! log allows only once the machine's end is certain.
+//! ```text
+//!  claim those that have ended ─▶ lock the volumes ─▶ stop all ─▶ fork all successors ─▶ each takes over its ID
+//! ```
+//!
+//! The machines of a group take each step together. A failure before the last step leaves all as they were.
+//!
+//! A restore is the rollback of a machine that no node has any more. The log allows its [claim](crate::owners) only once its end is
+//! certain.
+
+mod successors;
 
 use std::collections::BTreeSet;
 use std::slice::from_ref;
 use std::sync::Arc;
 
-use api::Caller;
-use api::wire::{Effect, Event, EventKind, ForkRequest, ForkSource, History, MachineAnswer, RolledBack, Terms, VolumeMount};
+use api::wire::{Effect, Event, EventKind, ForkSource, GroupRolledBack, History, RolledBack};
+use api::{Caller, NetworkName};
 use control::State;
-use control::catalog::names;
 use control::place::Loads;
-use control::state::{ImageKey, Resources};
 use membership::background::run_to_completion;
-use membership::capacity::{Priority, ROOM_TIMEOUT, RoomRequest};
 use membership::{LocalNode, Membership, OperationError, labels};
 use node::lifecycle::Step;
 use node::registry::Machine;
+use node::service::{Successor, Transition};
 use node::settings::Record;
-use node::{MachineGuard, NodeError, Service, ShortId, history};
-use storage::images::Images;
+use node::{MachineGuard, NodeError, ShortId, history};
 use storage::saved::SavedMachine;
 use storage::volumes::{Revert, Volumes};
 use types::{FullName, MachineId, NodeId};
 use uuid::Uuid;
 
+pub(crate) use self::successors::replacement_of;
+use self::successors::{Successors, image_of};
 use crate::attachments::{release_detached, written_names};
-use crate::checkpoints::{Checkpoints, Saved, checkpoints_of, find_checkpoint, record_in};
+use crate::batch;
+use crate::checkpoints::{Checkpoints, Saved, checkpoints_of, find_checkpoint, parts, record_in};
 use crate::claims::claims_of;
 use crate::error::{HistoryError, check_own};
-use crate::fork::{Forks, spec_of};
-use crate::history::{Histories, HistoryRequest, history_in};
-use crate::inventory::Machines;
+use crate::fork::{Forks, nodes_for_group};
+use crate::history::{Histories, HistoryRequest};
 use crate::locator::Locator;
-use crate::moves::Moves;
-use crate::names::Reservation;
-use crate::networks::Unit;
 use crate::owners::Claim;
 
-/// Checks that a checkpoint is of the lineage of the machine that has this history.
-pub(crate) fn check_lineage(id: MachineId, history: &History, saved: &Saved) -> Result<(), HistoryError> {
-    let unfit = HistoryError::Unfit { action: "roll back", id, why: "the checkpoint belongs to another lineage" };
-    if saved.history.root == history.root { Ok(()) } else { Err(unfit) }
-}
-
-/// Returns the history of a machine that has returned to a checkpoint, after causing these effects.
-pub(crate) fn history_after(id: MachineId, saved: &Saved, effects: &[Effect]) -> History {
-    let checkpoint = saved.view.id;
-    let event = Event { state: Some(checkpoint), ..history::event(EventKind::Rollback, id, Some(checkpoint.to_string())) };
-    History { effects: history::union(effects, &saved.history.effects), ..history::with_event(&saved.history, event) }
-}
-
-/// Builds the response to a rollback. `effects` are those since the checkpoint.
-pub(crate) fn rolled_back(state: &State, id: MachineId, saved: Saved, effects: Vec<Effect>) -> RolledBack {
-    let claims =
-        claims_of(state, &saved.tenant, saved.history.root).filter(|claim| claim.unix_ms >= saved.view.unix_ms).collect();
-    RolledBack { id, effects, claims, checkpoint: saved.view }
-}
-
-/// Returns the request for a child of `from` that has the network, rules and limits of the machine that it will replace.
-pub(crate) fn replacement_of(machine: &Record, from: ForkSource) -> ForkRequest {
-    // Rules in a request would connect a machine that has no network.
-    let egress = machine.terms.egress.clone().filter(|_| machine.is_connected);
-    ForkRequest {
-        limit_bytes: machine.limit_bytes,
-        network: machine.is_connected,
-        tenant: Some(machine.tenant.to_string()),
-        terms: Terms { egress, rate_limits: machine.terms.rate_limits, ..Terms::default() },
-        ..ForkRequest::of(from)
-    }
-}
-
-/// The inputs of a restore.
-struct Restore {
-    /// The machine's terms at its newest checkpoint.
+/// A machine that returns to a checkpoint.
+struct Return {
+    /// Its entry, unless this node does not have it.
+    machine: Option<Machine>,
+    /// Its terms. Those of a machine without an entry are from its newest checkpoint.
     record: Record,
-    /// That checkpoint, which has the last known effects.
-    newest: Saved,
-    /// The checkpoint to return to.
+    /// Its effects, as far as they are known without its worker.
+    effects: Arc<[Effect]>,
     target: Saved,
 }
 
-impl Restore {
-    /// Decodes the checkpoints of a machine. The default of `checkpoint` is the newest.
-    fn of(state: &State, caller: &Caller, id: MachineId, checkpoint: Option<&str>) -> Result<Self, OperationError> {
+impl Return {
+    fn of_known(machine: Machine, target: Saved) -> Result<Self, HistoryError> {
+        check_own(&machine, "roll back")?;
+        check_lineage(machine.forked.id, &machine.history, &target)?;
+        Ok(Self { record: machine.record(), effects: Arc::clone(&machine.history.effects), machine: Some(machine), target })
+    }
+
+    fn of_absent(state: &State, id: MachineId, target: Saved) -> Result<Self, HistoryError> {
         let newest = checkpoints_of(state, id).next_back().ok_or(HistoryError::NoCheckpoint(id))?;
-        let target = find_checkpoint(state, caller, checkpoint.unwrap_or(&newest.view.id.to_string()))?;
         check_lineage(id, &newest.history, &target)?;
         let record = record_in(state, newest.view.id).ok_or(HistoryError::NoTerms { id, checkpoint: newest.view.id })?;
-        Ok(Self { record, newest, target })
+        Ok(Self { machine: None, record, effects: newest.history.effects, target })
+    }
+
+    /// Returns its entry, if it runs.
+    fn live(&self) -> Option<&Machine> {
+        self.machine.as_ref().filter(|machine| machine.is_live())
     }
 
     /// Returns the node on which a fork of the checkpoint would be placed.
     fn place(&self, state: &State) -> Option<NodeId> {
-        let name = names::checkpoint(&self.target.tenant, self.target.view.id);
-        let image = ImageKey { digest: Membership::template(state, &name)?, tenant: self.target.tenant.clone() };
-        let mut request = replacement_of(&self.record, ForkSource::Template(name.to_string()));
+        let image = image_of(state, &self.target).ok()?;
+        let mut request = replacement_of(&self.record, ForkSource::Template(self.target.view.template.clone()));
         // The node needs a guest network for these too, although the fork itself joins none.
         request.terms.networks.clone_from(&self.record.terms.networks);
-        let plan = Membership::place_ahead_of_tasks(
-            (state, &Loads::new()),
-            &image,
-            1,
-            request.limit_bytes,
-            &labels::of_fork(state, &request),
-        );
+
+        let required = labels::of_fork(state, &request);
+        let plan = Membership::place_ahead_of_tasks((state, &Loads::new()), &image, 1, request.limit_bytes, &required);
         plan.on.first().map(|(node, _)| *node)
+    }
+
+    /// Builds the response to the rollback.
+    fn into_response(self, state: &State) -> RolledBack {
+        let Saved { tenant, view, history } = self.target;
+        let effects = history::difference(&self.effects, &history.effects);
+        let claims = claims_of(state, &tenant, history.root).filter(|claim| claim.unix_ms >= view.unix_ms).collect();
+        RolledBack { id: self.record.id, effects, claims, checkpoint: view }
     }
 }
 
-/// Rolls machines back, and lets children replace their parents.
+/// Rolls machines and groups back.
 #[derive(derive_new::new)]
-#[allow(clippy::too_many_arguments, reason = "`new` takes each service that it uses")]
 pub struct Rollbacks {
     local: Arc<LocalNode>,
-    images: Arc<Images>,
     volumes: Arc<Volumes>,
     locator: Arc<Locator>,
     histories: Arc<Histories>,
     checkpoints: Arc<Checkpoints>,
     forks: Arc<Forks>,
-    machines: Arc<Machines>,
-    moves: Arc<Moves>,
 }
 
 impl Rollbacks {
@@ -146,88 +126,223 @@ impl Rollbacks {
         let caller = caller.clone();
         run_to_completion(async move {
             let guard = this.locator.lock_here(id).await?;
-            let (machine, state) = (this.local.machine(id)?, this.local.member()?.read().await?);
+            let machine = this.local.machine(id)?;
+            let state = this.local.member()?.read().await?;
             check_own(&machine, "roll back")?;
-            let last = machine.history.events.iter().rfind(|event| event.kind == EventKind::Checkpoint);
-            let mut default = last.map(|event| event.id);
-            if !machine.is_live() {
-                // The checkpoint of a restored backup is not in the machine's history.
-                let is_restored = |saved: &Saved| saved.view.message.as_deref() == Some(api::rules::BACKUP_MESSAGE);
-                default = default.max(checkpoints_of(&state, id).rfind(is_restored).map(|saved| saved.view.id));
-            }
-            let wanted = checkpoint.or(default.map(|id| id.to_string())).ok_or_else(|| no_default_checkpoint(&state, id))?;
-            let saved = find_checkpoint(&state, &caller, &wanted)?;
-            check_lineage(id, &machine.history, &saved)?;
-            let _name = match machine.is_live() {
-                true => None,
-                false => this.reclaim(&guard, Claim::to_start(&machine.record())).await?,
-            };
-            let transition = this.local.service().begin(&guard, Step::Replace)?;
-            this.checkpoints.keep_branch_state(id).await;
-            let effects = match this.replace_with_checkpoint(&guard, machine, &saved).await {
-                Ok(effects) => effects,
-                Err(error) => return this.local.cancel_with(transition, error).await,
-            };
-            transition.finish();
-            Ok(rolled_back(&state, id, saved, effects))
+
+            let wanted = checkpoint.map_or_else(|| default_checkpoint(&state, &machine), Ok)?;
+            let one = Return::of_known(machine, find_checkpoint(&state, &caller, &wanted)?)?;
+            Ok(Box::pin(this.carry_out(&state, &[guard], vec![one])).await?.remove(0))
         })
         .await
     }
 
-    /// Claims a machine that is about to run again, and reserves its name. Another machine may have taken that since its end.
-    async fn reclaim(&self, guard: &MachineGuard, claim: Claim<'_>) -> Result<Option<Reservation<'_>>, OperationError> {
-        self.locator.owners.claim(from_ref(guard), claim).await?;
-        match claim.name {
-            Some(name) if self.local.member().is_err() => {
-                self.locator.names().reserve(claim.tenant, name.as_str()).await.map(Some)
-            }
-            _ => Ok(None),
-        }
+    /// Returns all machines of a checkpoint of a network's group to it, also those that have ended or are lost. The default is the
+    /// last checkpoint in the group's history. Members that run must run on this node.
+    ///
+    /// # Errors
+    /// As [`Self::roll_back`], for all machines together.
+    pub(crate) async fn roll_back_group(
+        self: &Arc<Self>,
+        caller: &Caller,
+        network: &NetworkName,
+        checkpoint: Option<String>,
+    ) -> Result<GroupRolledBack, OperationError> {
+        let state = self.local.member()?.read().await?;
+        let parts = parts::find(&state, caller, network, checkpoint, &self.local.service().machines().members())?;
+        let whole = parts.iter().map(|part| part.view.id).min().expect("a checkpoint has a part");
+        let targets = Vec::from_iter(parts.iter().map(|part| (part.view.machine, part.view.id)));
+
+        let machines = if targets.iter().any(|(id, _)| self.runs_here(*id)) {
+            let this = Arc::clone(self);
+            run_to_completion(async move { this.return_here(&targets, false).await }).await?
+        } else {
+            let returns = parts.into_iter().map(|part| Return::of_absent(&state, part.view.machine, part));
+            let returns = returns.collect::<Result<_, _>>()?;
+            self.restore(&state, returns).await?
+        };
+        Ok(GroupRolledBack { checkpoint: whole, machines })
     }
 
-    /// Replaces a machine with a child of a checkpoint. Returns the machine's effects since the checkpoint.
-    async fn replace_with_checkpoint(
+    /// Rolls back a machine that was not found, on any node with room.
+    async fn restore_anywhere(
+        self: &Arc<Self>,
+        caller: &Caller,
+        given: &str,
+        checkpoint: Option<String>,
+    ) -> Result<RolledBack, OperationError> {
+        let unknown = || NodeError::UnknownMachine { id: given.to_owned() };
+        let member = self.local.member().map_err(|_| unknown())?;
+        let state = member.read().await.unwrap_or_else(|_| member.consensus.stale());
+        let id = find_by_checkpoints(&state, caller, given)?.ok_or_else(unknown)?;
+
+        let newest = checkpoints_of(&state, id).next_back().ok_or(HistoryError::NoCheckpoint(id))?.view.id;
+        let target = find_checkpoint(&state, caller, &checkpoint.unwrap_or_else(|| newest.to_string()))?;
+        let one = Return::of_absent(&state, id, target)?;
+        Ok(self.restore(&state, vec![one]).await?.remove(0))
+    }
+
+    /// Runs machines that are gone, on the node of their networks or on one with room.
+    async fn restore(self: &Arc<Self>, state: &State, returns: Vec<Return>) -> Result<Vec<RolledBack>, OperationError> {
+        let targets = Vec::from_iter(returns.iter().map(|one| (one.record.id, one.target.view.id)));
+        let ids = Vec::from_iter(returns.iter().map(|one| one.record.id));
+        let joins = Vec::from_iter(returns.iter().flat_map(|one| one.record.terms.networks.clone()));
+        let home = Box::pin(self.forks.networks.home(&returns[0].record.tenant, &joins, &ids)).await?;
+
+        // Without a place, the fork on this node reports the cause.
+        let node = home.or_else(|| place_all(state, &returns)).unwrap_or(self.local.id());
+        if node == self.local.id() {
+            let this = Arc::clone(self);
+            return run_to_completion(async move { this.return_here(&targets, true).await }).await;
+        }
+
+        self.histories.send_history_request(node, &HistoryRequest::Restore(targets)).await?;
+        Ok(returns.into_iter().map(|one| one.into_response(state)).collect())
+    }
+
+    /// Returns machines to checkpoints on this node. `targets` are in the order of their machines. With `is_restore`, none may
+    /// run here, so that concurrent restores start them only once.
+    pub(crate) async fn return_here(
         &self,
-        guard: &MachineGuard,
-        machine: Machine,
-        saved: &Saved,
-    ) -> Result<Vec<Effect>, OperationError> {
-        let id = machine.forked.id;
-        let _networks = self.forks.networks.admit_continued(&[machine.record()]).await?;
-        let reverts = self.prepare_reverts(id, saved).await?;
-        let written = written_names(&machine)?;
-        if machine.is_live() {
-            self.forks.make_room_for_successor(machine.claim_bytes).await?;
+        targets: &[(MachineId, Uuid)],
+        is_restore: bool,
+    ) -> Result<Vec<RolledBack>, OperationError> {
+        let member = self.local.member()?;
+        let guards = self.local.lock_machines(&Vec::from_iter(targets.iter().map(|(id, _)| *id))).await;
+        let state = member.read().await?;
 
-            // A volume that was attached after the checkpoint keeps all writes. The others need no guest that responds.
-            let needs_flush = written.iter().any(|name| reverts.iter().all(|revert| revert.name() != name));
-            let stopping = self.local.change(guard, move |service, guard| {
-                let _held = needs_flush.then(|| service.machines().hold_volumes(id)).transpose()?;
-                // The two states never run at the same time.
-                service.stop_vcpus(guard)
+        let mut returns = Vec::new();
+        for &(id, checkpoint) in targets {
+            if is_restore && self.runs_here(id) || SavedMachine::find(self.local.store(), id).is_some() {
+                return Err(HistoryError::NotGone { id, node: member.name().to_string() }.into());
+            }
+
+            let target = find_checkpoint(&state, &self.local.caller(), &checkpoint.to_string())?;
+            returns.push(match self.local.service().machines().known(id) {
+                Some(machine) => Return::of_known(machine, target)?,
+                None => Return::of_absent(&state, id, target)?,
             });
-            stopping.await?;
         }
-        let successor = self.fork_checkpoint(&machine.record(), saved, machine.is_live()).await?;
-        let past = history_after(id, saved, &[]);
-        let replacing = self.local.change_unlimited(guard, move |service, guard| {
-            let current = service.machines().history_of(&machine).effects;
-            let effects = history::difference(&current, &past.effects);
-            let history = History { effects: history::union(&current, &past.effects), ..past };
-            service.take_over(guard, &machine, successor, history).map(|()| effects)
-        });
-        let effects = replacing.await??;
-        self.finish_volumes(guard, reverts, written).await?;
-        Ok(effects)
+        Box::pin(self.carry_out(&state, &guards, returns)).await
     }
 
-    /// Locks the volumes that a machine wrote to at a checkpoint. Those in the checkpoint of another machine stay `cow`.
-    async fn prepare_reverts(&self, id: MachineId, saved: &Saved) -> Result<Vec<Revert>, OperationError> {
-        // The caller has found the checkpoint in the local replica.
-        let Some(record) = record_in(&self.local.stale_state(), saved.view.id).filter(|record| record.id == id) else {
+    fn runs_here(&self, id: MachineId) -> bool {
+        self.local.machine(id).is_ok_and(|machine| machine.is_live())
+    }
+
+    /// Replaces locked machines with children of their checkpoints.
+    async fn carry_out(
+        &self,
+        state: &State,
+        guards: &[MachineGuard],
+        returns: Vec<Return>,
+    ) -> Result<Vec<RolledBack>, OperationError> {
+        for (guard, one) in guards.iter().zip(&returns) {
+            if one.live().is_none() {
+                self.locator.owners.claim(from_ref(guard), Claim::to_start(&one.record)).await?;
+            }
+        }
+
+        let mut transitions = Vec::new();
+        for (guard, one) in guards.iter().zip(&returns) {
+            transitions.push(match one.machine {
+                Some(_) => self.local.service().begin(guard, Step::Replace)?,
+                None => self.local.service().begin_arrival(guard),
+            });
+            self.checkpoints.keep_branch_state(guard.id()).await;
+        }
+
+        let records = Vec::from_iter(returns.iter().map(|one| one.record.clone()));
+        let _networks = self.forks.networks.admit_continued(&records).await?;
+        let (successors, reverts) = match self.start_successors(state, guards, &returns).await {
+            Ok(started) => started,
+            Err(error) => return self.local.cancel_all(transitions, error).await,
+        };
+
+        let keeps_members = returns.len() > 1;
+        let mut takeovers = Vec::new();
+        for (index, ((one, transition), reverts)) in returns.into_iter().zip(transitions).zip(reverts).enumerate() {
+            takeovers.push(self.take_over(&guards[index], one, transition, successors.ids[index], reverts, keeps_members));
+        }
+        let returned = batch::complete(takeovers).await?;
+        Ok(returned.into_iter().map(|one| one.into_response(state)).collect())
+    }
+
+    /// Stops the machines that run, and starts the successors of all. Also returns the locked volumes of each.
+    async fn start_successors(
+        &self,
+        state: &State,
+        guards: &[MachineGuard],
+        returns: &[Return],
+    ) -> Result<(Successors, Vec<Vec<Revert>>), OperationError> {
+        let reverts = batch::complete(returns.iter().map(|one| self.prepare_reverts(state, one))).await?;
+
+        // Whatever can wait does so before the machines are stopped.
+        let prepared = successors::prepare(&self.local, &self.forks, &self.checkpoints, returns).await?;
+        let stops = guards.iter().zip(returns).zip(&reverts).map(|((guard, one), reverts)| self.stop(guard, one, reverts));
+        batch::complete(stops).await?;
+
+        Ok((prepared.start(&self.local, &self.forks).await?, reverts))
+    }
+
+    /// Locks the volumes that a machine wrote to at its checkpoint. Those in the checkpoint of another machine stay `cow`.
+    async fn prepare_reverts(&self, state: &State, one: &Return) -> Result<Vec<Revert>, OperationError> {
+        let Some(record) = record_in(state, one.target.view.id).filter(|record| record.id == one.record.id) else {
             return Ok(Vec::new());
         };
         Box::pin(self.volumes.local_volumes()?.prepare_reverts(&record)).await
+    }
+
+    /// Stops a machine if it runs, so that its two states never run at the same time.
+    async fn stop(&self, guard: &MachineGuard, one: &Return, reverts: &[Revert]) -> Result<(), OperationError> {
+        let Some(machine) = one.live() else { return Ok(()) };
+
+        // A volume that was attached after the checkpoint keeps all writes. The others need no guest that responds.
+        let needs_flush = written_names(machine)?.iter().any(|name| reverts.iter().all(|revert| revert.name() != name));
+        let stopping = self.local.change(guard, move |service, guard| {
+            let _held = needs_flush.then(|| service.machines().hold_volumes(guard.id())).transpose()?;
+            service.stop_vcpus(guard)
+        });
+        Ok(stopping.await?)
+    }
+
+    /// Gives a machine's ID and volumes to its successor. The result has all effects of the machine.
+    async fn take_over(
+        &self,
+        guard: &MachineGuard,
+        mut one: Return,
+        transition: Transition,
+        successor: MachineId,
+        reverts: Vec<Revert>,
+        keeps_members: bool,
+    ) -> Result<Return, OperationError> {
+        let replacing = self.local.change_unlimited(guard, move |service, guard| {
+            if let Some(machine) = &one.machine {
+                one.effects = service.machines().history_of(machine).effects;
+            }
+
+            let successor = Successor::new(successor, history_after(guard.id(), &one.target, &one.effects), keeps_members);
+            match &one.machine {
+                Some(machine) => service.take_over(guard, machine, successor)?,
+                None => service.restore(guard, &one.record, successor)?,
+            }
+            Ok::<_, NodeError>(one)
+        });
+        let finishing = async {
+            let one = replacing.await??;
+            let written = one.machine.as_ref().map(written_names).transpose()?.unwrap_or_default();
+            self.finish_volumes(guard, reverts, written).await?;
+            Ok::<_, OperationError>(one)
+        };
+
+        match finishing.await {
+            Ok(one) => {
+                transition.finish();
+                tracing::info!(machine = %guard.id(), checkpoint = %one.target.view.id, "rolled back");
+                Ok(one)
+            }
+            Err(error) => self.local.cancel_with(transition, error).await,
+        }
     }
 
     /// Gives a machine that has been rolled back the volumes of its checkpoint, and releases the others that it wrote to `before`.
@@ -248,239 +363,41 @@ impl Rollbacks {
         }
         reverted
     }
-
-    /// Forks a checkpoint on this node, as the successor of a machine. That of a live machine needs no quota of its own.
-    async fn fork_checkpoint(&self, machine: &Record, saved: &Saved, is_live: bool) -> Result<MachineId, OperationError> {
-        let request = replacement_of(machine, ForkSource::Template(saved.view.template.clone()));
-        let request = ForkRequest { on: Some(self.local.id().to_string()), is_replacement: is_live, ..request };
-        Ok(self.forks.fork(&self.local.caller(), request).await?.children.first().ok_or(NodeError::Panicked)?.id)
-    }
-
-    /// Lets `child` take over the ID of a machine of this node, which is saved and then killed. A child on another node moves here first.
-    ///
-    /// # Errors
-    /// Fails if either machine is not found, or the child is not running or cannot move. Both are then unchanged.
-    pub async fn adopt(self: &Arc<Self>, caller: &Caller, given: &str, child: &str) -> Result<MachineAnswer, OperationError> {
-        let id = self.locator.machine_of(caller, given)?;
-        let (child, node) = self.histories.find_with_history(caller, child).await?;
-
-        let this = Arc::clone(self);
-        run_to_completion(async move {
-            let adopted = this.adopt_from(id, &child, node).await?;
-            this.locator.owners.report_promptly(&[child.id]).await;
-            Ok(adopted)
-        })
-        .await
-    }
-
-    /// Adopts a child that runs on `node`.
-    async fn adopt_from(&self, id: MachineId, child: &Record, node: NodeId) -> Result<MachineAnswer, OperationError> {
-        // A move closes the child's connections, so every check comes before it.
-        let guard = self.locator.lock_here(id).await?;
-        let name = self.admit_adoption(&guard, child, None).await?;
-        let is_remote = node != self.local.id();
-        if is_remote {
-            self.check_room_for_copy(&guard, child).await?;
-        }
-
-        // The move locks the child, and machines are locked in the order of their IDs. A parent usually has the lower one.
-        let guard = (id < child.id).then_some(guard);
-        if is_remote {
-            self.histories.send_history_request(node, &HistoryRequest::Move(child.id, self.local.id())).await?;
-        }
-
-        let adopted = self.adopt_here(id, guard, child, name).await;
-        if adopted.is_err()
-            && is_remote
-            && let Err(error) = Box::pin(self.moves.move_with_volumes(&Unit::Machine(child.id), node, None)).await
-        {
-            tracing::warn!(machine = %child.id, %error, "cannot move a child back after a failed adoption");
-        }
-        adopted
-    }
-
-    /// Checks that this node has room for a child and also for its copy, if the child needs one to get the parent's restrictions.
-    async fn check_room_for_copy(&self, guard: &MachineGuard, child: &Record) -> Result<(), OperationError> {
-        let parent = self.local.machine(guard.id())?.record();
-        if has_same_restrictions(&parent, child) {
-            return Ok(());
-        }
-
-        // This is a lower bound: a machine without a limit reserves an amount that depends on its image.
-        let memory_bytes = parent.limit_bytes.unwrap_or(0).saturating_add(child.limit_bytes.unwrap_or(0));
-        let each = Resources { memory_bytes: memory_bytes / 2, cpu_millis: 0, machines: 1 };
-        let request = RoomRequest { count: 2, each, priority: Priority::Normal, timeout: ROOM_TIMEOUT };
-        self.local.member()?.reserve_or_request(request, || self.local.service().machines().taken()).await?;
-        Ok(())
-    }
-
-    /// Checks that a machine may adopt a child, and claims it if it has ended. `reserved` is the result of an earlier check.
-    async fn admit_adoption<'a>(
-        &'a self,
-        guard: &MachineGuard,
-        child: &Record,
-        reserved: Option<Reservation<'a>>,
-    ) -> Result<Option<Reservation<'a>>, OperationError> {
-        let parent = self.local.machine(guard.id())?;
-        check_adoption(&parent, child)?;
-
-        if reserved.is_some() || parent.is_live() {
-            return Ok(reserved);
-        }
-
-        // A name that the child has passes to the parent only with the adoption.
-        let name = parent.name.as_ref().filter(|_| parent.name != child.name);
-        self.reclaim(guard, Claim { name, ..Claim::to_start(&parent.record()) }).await
-    }
-
-    /// Adopts a child of this node. `guard` is the parent's, if that is locked before the child.
-    async fn adopt_here<'a>(
-        &'a self,
-        id: MachineId,
-        guard: Option<MachineGuard>,
-        child: &Record,
-        name: Option<Reservation<'a>>,
-    ) -> Result<MachineAnswer, OperationError> {
-        let child_guard = self.locator.lock_here(child.id).await?;
-        let guard = match guard {
-            Some(guard) => guard,
-            None => self.locator.lock_here(id).await?,
-        };
-        check_own(&self.local.machine(child.id)?, "adopt")?;
-
-        // The parent may have ended during the move.
-        let _name = self.admit_adoption(&guard, child, name).await?;
-
-        // The parent may have done work of its own since the branch.
-        let is_live = self.local.machine(id)?.is_live();
-        let template = if is_live { Box::pin(self.checkpoints.save_replaced(&guard)).await? } else { None };
-        let message = template.map(|name| name.to_string());
-
-        let transition = self.local.service().begin(&guard, Step::Replace)?;
-        // The child's ID is gone after a success, so its transition needs no finish.
-        let child_transition = self.local.service().begin(&child_guard, Step::Replace)?;
-        match self.replace_with_child(&guard, &child_guard, message).await {
-            Ok(()) => transition.finish(),
-            Err(error) => return self.local.cancel_with(child_transition, error).await,
-        }
-
-        if self.checkpoints.exist_for(child.id)
-            && let Err(error) = Box::pin(self.checkpoints.set_ended(&child_guard, true)).await
-        {
-            tracing::warn!(machine = %child.id, %error, "the newest checkpoint of the adopted machine stays until it is removed");
-        }
-        self.machines.describe(id).await
-    }
-
-    async fn replace_with_child(
-        &self,
-        guard: &MachineGuard,
-        child_guard: &MachineGuard,
-        message: Option<String>,
-    ) -> Result<(), OperationError> {
-        let id = guard.id();
-        let child = child_guard.id();
-        let parent = self.local.machine(id)?;
-        let successor = self.local.machine(child)?;
-        let _networks = self.forks.networks.admit_continued(&[parent.record()]).await?;
-
-        self.checkpoints.keep_branch_state(id).await;
-        let event = Event { message, ..history::event(EventKind::Adopt, id, Some(child.to_string())) };
-        if has_same_restrictions(&parent.record(), &successor.record()) {
-            return Ok(self
-                .local
-                .change(guard, move |service, guard| service.adopt(guard, &parent, &successor, None, event))
-                .await?);
-        }
-        // A branch of the child gets the parent's restrictions. Lowering the child's own memory limit could kill it.
-        self.checkpoints.keep_branch_state(child).await;
-        self.forks.make_room_for_successor(parent.claim_bytes).await?;
-        self.local.change(child_guard, Service::stop_vcpus).await?;
-        let request = replacement_of(&parent.record(), ForkSource::Machine(child.to_string()));
-        let forked = self.forks.reserve_and_start(spec_of(ForkRequest { is_replacement: true, ..request })?).await?;
-        if let Err(error) = self.images.release_image(forked.image.id).await {
-            tracing::debug!(%error, "cannot release the image of an adoption");
-        }
-        let copy = forked.children.first().ok_or(NodeError::Panicked)?.id;
-        Ok(self
-            .local
-            .change_unlimited(guard, move |service, guard| service.adopt(guard, &parent, &successor, Some(copy), event))
-            .await??)
-    }
-
-    /// Rolls back a machine that was not found, on any node with room.
-    async fn restore_anywhere(
-        self: &Arc<Self>,
-        caller: &Caller,
-        given: &str,
-        checkpoint: Option<String>,
-    ) -> Result<RolledBack, OperationError> {
-        let unknown = || NodeError::UnknownMachine { id: given.to_owned() };
-        let member = self.local.member().map_err(|_| unknown())?;
-        let state = member.read().await.unwrap_or_else(|_| member.consensus.stale());
-        let id = find_by_checkpoints(&state, caller, given)?.ok_or_else(unknown)?;
-        let restore = Restore::of(&state, caller, id, checkpoint.as_deref())?;
-        // Without a place, the fork on this node reports the cause.
-        let home = Box::pin(self.forks.networks.home(&restore.record.tenant, &restore.record.terms.networks, &[id])).await?;
-        let node = home.or_else(|| restore.place(&state)).unwrap_or(member.node());
-        let target = restore.target.view.id;
-        if node == member.node() {
-            let this = Arc::clone(self);
-            run_to_completion(async move { Box::pin(this.restore_here(id, target)).await }).await?;
-        } else {
-            self.histories.send_history_request(node, &HistoryRequest::Restore(id, target)).await?;
-        }
-        let effects = history::difference(&restore.newest.history.effects, &restore.target.history.effects);
-        Ok(rolled_back(&state, id, restore.target, effects))
-    }
-
-    /// Runs a machine that is gone on this node, from a checkpoint.
-    pub(crate) async fn restore_here(&self, id: MachineId, checkpoint: Uuid) -> Result<(), OperationError> {
-        let member = self.local.member()?;
-        let guard = self.local.lock_machine(id).await;
-        if self.local.machine(id).is_ok() || SavedMachine::find(self.local.store(), id).is_some() {
-            return Err(HistoryError::NotGone { id, node: member.name().to_string() }.into());
-        }
-
-        let state = member.read().await?;
-        let Restore { record, newest, target } = Restore::of(&state, &self.local.caller(), id, Some(&checkpoint.to_string()))?;
-        self.locator.owners.claim(from_ref(&guard), Claim::to_start(&record)).await?;
-
-        let _networks = self.forks.networks.admit_continued(from_ref(&record)).await?;
-        let reverts = self.prepare_reverts(id, &target).await?;
-        let successor = self.fork_checkpoint(&record, &target, false).await?;
-        let history = history_after(id, &target, &newest.history.effects);
-        let transition = self.local.service().begin_arrival(&guard);
-        let restoring =
-            self.local.change_unlimited(&guard, move |service, guard| service.restore(guard, &record, successor, history));
-        restoring.await??;
-        self.finish_volumes(&guard, reverts, Vec::new()).await?;
-        transition.finish();
-        tracing::info!(machine = %id, %checkpoint, "restored");
-        Ok(())
-    }
 }
 
-/// Checks that a child may take over the ID of `parent`.
-fn check_adoption(parent: &Machine, child: &Record) -> Result<(), HistoryError> {
-    check_own(parent, "replace")?;
-    if child.id == parent.forked.id || history_in(child).root != parent.history.root {
-        return Err(HistoryError::Unfit {
-            action: "adopt",
-            id: child.id,
-            why: "it must be another machine of the same lineage",
-        });
+/// Returns the node for machines that are restored together.
+fn place_all(state: &State, returns: &[Return]) -> Option<NodeId> {
+    if let [one] = returns {
+        return one.place(state);
     }
 
-    // A volume's lock names its writer by ID.
-    let writer = if parent.is_live() && parent.writes_to_volume() {
-        parent.forked.id
-    } else if child.terms.volumes.iter().any(VolumeMount::is_persistent) {
-        child.id
-    } else {
-        return Ok(());
-    };
-    Err(HistoryError::Unfit { action: "adopt or replace", id: writer, why: "it writes to a volume" })
+    let images = Vec::from_iter(returns.iter().filter_map(|one| image_of(state, &one.target).ok()));
+    nodes_for_group(state, &images).first().copied()
+}
+
+/// Checks that a checkpoint is of the lineage of the machine that has this history.
+fn check_lineage(id: MachineId, history: &History, saved: &Saved) -> Result<(), HistoryError> {
+    let unfit = HistoryError::Unfit { action: "roll back", id, why: "the checkpoint belongs to another lineage" };
+    if saved.history.root == history.root { Ok(()) } else { Err(unfit) }
+}
+
+/// Returns the history of a machine that has returned to a checkpoint, after causing these effects.
+fn history_after(id: MachineId, saved: &Saved, effects: &[Effect]) -> History {
+    let checkpoint = saved.view.id;
+    let event = Event { state: Some(checkpoint), ..history::event(EventKind::Rollback, id, Some(checkpoint.to_string())) };
+    History { effects: history::union(effects, &saved.history.effects), ..history::with_event(&saved.history, event) }
+}
+
+/// Returns the last checkpoint in a machine's history.
+fn default_checkpoint(state: &State, machine: &Machine) -> Result<String, HistoryError> {
+    let id = machine.forked.id;
+    let mut last = machine.history.events.iter().rfind(|event| event.kind == EventKind::Checkpoint).map(|event| event.id);
+    if !machine.is_live() {
+        // The checkpoint of a restored backup is not in the machine's history.
+        let is_restored = |saved: &Saved| saved.view.message.as_deref() == Some(api::rules::BACKUP_MESSAGE);
+        last = last.max(checkpoints_of(state, id).rfind(is_restored).map(|saved| saved.view.id));
+    }
+    last.map(|checkpoint| checkpoint.to_string()).ok_or_else(|| no_default_checkpoint(state, id))
 }
 
 /// Returns the error for a machine whose history has no checkpoint. An adoption replaces the history, so the machine's ID may
@@ -490,16 +407,6 @@ fn no_default_checkpoint(state: &State, id: MachineId) -> HistoryError {
         Some((checkpoint, _)) => HistoryError::CheckpointLeftBehind { id, checkpoint: *checkpoint },
         None => HistoryError::NoCheckpoint(id),
     }
-}
-
-/// Compares the settings of two machines that are fixed at a fork: the network, its rules, and the limits. A member of
-/// private networks can take the place only of another, which gives it a new link.
-fn has_same_restrictions(one: &Record, other: &Record) -> bool {
-    one.is_connected == other.is_connected
-        && (one.private_address.is_some() || other.private_address.is_none())
-        && (!one.is_connected || one.terms.egress == other.terms.egress)
-        && one.limit_bytes == other.limit_bytes
-        && one.terms.rate_limits == other.terms.rate_limits
 }
 
 /// Resolves an ID or ID suffix among the caller's machines that have a checkpoint.

@@ -27,7 +27,16 @@ pub enum Ancestor {
 /// Returns an event that happens now.
 #[must_use]
 pub fn event(kind: EventKind, machine: MachineId, source: Option<String>) -> Event {
-    Event { id: Uuid::now_v7(), kind, machine, unix_ms: identity::clock::now_ms(), source, message: None, state: None }
+    Event {
+        id: Uuid::now_v7(),
+        kind,
+        machine,
+        unix_ms: identity::clock::now_ms(),
+        source,
+        message: None,
+        state: None,
+        group: None,
+    }
 }
 
 /// Returns the history of a machine that begins a lineage.

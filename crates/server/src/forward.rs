@@ -108,7 +108,8 @@ pub(crate) async fn to_groups_node(Shared(app): Shared<App>, request: Request, n
     let route = request.extensions().get::<MatchedPath>().map(MatchedPath::as_str);
     let operation = route.and_then(|route| route.strip_prefix("/v1/networks/{name}/"));
     // Any node resumes or kills a group.
-    let needs_members = operation.is_some_and(|operation| ["branch", "pause", "move", "snapshot"].contains(&operation));
+    let needs_members = operation
+        .is_some_and(|operation| ["branch", "pause", "move", "snapshot", "checkpoint", "rollback"].contains(&operation));
     if !needs_members || request.method() != Method::POST || request.extensions().get::<Forwarded>().is_some() {
         return Ok(next.run(request).await);
     }

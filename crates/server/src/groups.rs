@@ -2,8 +2,8 @@
 
 use api::Caller;
 use api::wire::{
-    CopiesAnswer, CopyGroupRequest, Group, GroupSnapshot, GroupSnapshotsAnswer, MoveRequest, ResumeGroupRequest,
-    SnapshotRequest,
+    CheckpointRequest, CopiesAnswer, CopyGroupRequest, Group, GroupCheckpoint, GroupRolledBack, GroupSnapshot,
+    GroupSnapshotsAnswer, MoveRequest, ResumeGroupRequest, RollbackRequest, SnapshotRequest,
 };
 use axum::Json;
 use axum::extract::{Extension, State as Shared};
@@ -108,6 +108,47 @@ pub(crate) async fn kill_group(
     PathText(name): PathText,
 ) -> Result<Json<Group>, ApiError> {
     Ok(Json(app.services().groups.kill(&caller, &name).await?))
+}
+
+/// Saves a checkpoint of all machines of a group at one instant; they keep running
+///
+/// Each machine gets a checkpoint of its own, which it can also return to alone. Removing one of them removes all.
+#[utoipa::path(
+    post,
+    path = "/v1/networks/{name}/checkpoint",
+    tag = "networks",
+    params(("name" = String, Path, description = "Name of any of the group's networks")),
+    request_body = CheckpointRequest,
+    responses((status = 200, description = "The checkpoint is saved", body = GroupCheckpoint))
+)]
+pub(crate) async fn checkpoint_group(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    PathText(name): PathText,
+    JsonBody(request): JsonBody<CheckpointRequest>,
+) -> Result<Json<GroupCheckpoint>, ApiError> {
+    Ok(Json(app.services().groups.checkpoint(&caller, &name, request.message).await?))
+}
+
+/// Returns the machines of a group's checkpoint to it, under the same IDs
+///
+/// They keep their connections to one another. Machines that have ended or are lost run again, and members that have joined since
+/// are unaffected.
+#[utoipa::path(
+    post,
+    path = "/v1/networks/{name}/rollback",
+    tag = "networks",
+    params(("name" = String, Path, description = "Name of any of the group's networks")),
+    request_body = RollbackRequest,
+    responses((status = 200, description = "The machines run from the checkpoint", body = GroupRolledBack))
+)]
+pub(crate) async fn roll_back_group(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    PathText(name): PathText,
+    JsonBody(request): JsonBody<RollbackRequest>,
+) -> Result<Json<GroupRolledBack>, ApiError> {
+    Ok(Json(app.services().groups.roll_back(&caller, &name, request.checkpoint).await?))
 }
 
 /// Saves all machines of a group at one instant; they keep running

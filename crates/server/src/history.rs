@@ -142,7 +142,7 @@ pub(crate) async fn adopt(
     PathText(id): PathText,
     JsonBody(request): JsonBody<AdoptRequest>,
 ) -> Result<Json<MachineAnswer>, ApiError> {
-    Ok(Json(app.services().rollbacks.adopt(&caller, &id, &request.child).await?))
+    Ok(Json(app.services().adoptions.adopt(&caller, &id, &request.child).await?))
 }
 
 /// Moves a running machine to another node, under the same ID

@@ -128,6 +128,8 @@ fn declare_routes() -> Routes {
     routes.public(SUBMIT, routes!(groups::resume_group));
     routes.public(SUBMIT, routes!(groups::move_group));
     routes.public(SUBMIT, routes!(groups::kill_group));
+    routes.public(SUBMIT, routes!(groups::checkpoint_group));
+    routes.public(SUBMIT, routes!(groups::roll_back_group));
     routes.public(ADMIN, routes!(groups::snapshot_group));
     routes.public(READ, routes!(groups::list_snapshots));
     routes.public(SUBMIT, routes!(groups::fork_snapshot));

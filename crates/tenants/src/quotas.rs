@@ -151,10 +151,10 @@ impl Quotas {
 
     /// Like [`Self::admit_fork`], for the machines of a group, each with a fork of its own. Admits all or none.
     pub async fn admit_together(&self, specs: &[Arc<ForkSpec>]) -> Result<Permit, OperationError> {
-        let Some((quotas, tenant)) = specs.first().and_then(|spec| self.limiting(spec)) else { return Ok(Permit::default()) };
+        let Some((quotas, tenant)) = specs.iter().find_map(|spec| self.limiting(spec)) else { return Ok(Permit::default()) };
 
         let mut measuring = Vec::new();
-        for spec in specs {
+        for spec in specs.iter().filter(|spec| spec.settings.needs_quota()) {
             measuring.push(self.amounts_of(spec));
         }
         let mut total = Amounts::default();

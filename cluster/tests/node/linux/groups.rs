@@ -151,6 +151,24 @@ fn real_group_keeps_its_connection_in_every_operation() {
     run(node, "network move back --on node-1");
     group.assert_continues_on(&world, 1);
 
+    group.db.run("version = 1");
+    run(node, "network checkpoint back");
+    group.db.run("version = 2");
+    assert_eq!(group.app.value("reader.send()"), "echo");
+    run(node, "network rollback back");
+    assert_eq!(group.db.value("version"), "1");
+    group.assert_continues_on(&world, 1);
+    group.app.assert_reach(NAMED, ECHO_PORT, &[Protocol::Tcp], false, "the deny list after a rollback");
+
+    // The members have ended, so the group may start on either node.
+    run(node, "network kill back");
+    run(node, "network rollback back");
+    run(node, "network move back --on node-0");
+    run(node, "network rollback back");
+    group.assert_continues_on(&world, 0);
+    run(node, "network move back --on node-1");
+    assert_eq!(run(node, "network ls")["networks"].as_array().unwrap().len(), 1, "the successors have left their copy");
+
     run(node, "network snapshot back saved");
     assert_eq!(refusal(node, "network snapshot back saved"), "NAME_TAKEN");
     let fork = Pair::copy(node, "network fork saved --on node-0");

@@ -192,6 +192,8 @@ pub(super) const SECTIONS: [(&str, &[Example]); 14] = [
             shown("networks_pause_group", &["ask /v1/networks/backend/pause -X POST"]),
             shown("networks_resume_group", &["ask /v1/networks/backend/resume -d '{}'"]),
             shown("networks_move_group", &["ask /v1/networks/backend/move -d '{\"to\":\"node-2\"}'"]),
+            shown("networks_checkpoint_group", &["ask /v1/networks/backend/checkpoint -d '{\"message\":\"seeded\"}'"]),
+            shown("networks_roll_back_group", &["ask /v1/networks/backend/rollback -d '{}'"]),
             shown("networks_snapshot_group", &["ask /v1/networks/backend/snapshot -d '{\"name\":\"seeded\"}'"]),
             runs("networks_list_snapshots", &["ask /v1/network-snapshots"]),
             shown("networks_fork_snapshot", &["ask /v1/network-snapshots/seeded/fork -d '{}'"]),

@@ -3,8 +3,9 @@
 use super::path::path;
 use super::{Client, ClientError, Parsed};
 use crate::wire::{
-    CopiesAnswer, CopyGroupRequest, CreateNetworkRequest, Group, GroupSnapshot, GroupSnapshotsAnswer, Joined, MoveRequest,
-    Network, NetworksAnswer, ResumeGroupRequest, SetNetworksRequest, SnapshotRequest,
+    CheckpointRequest, CopiesAnswer, CopyGroupRequest, CreateNetworkRequest, Group, GroupCheckpoint, GroupRolledBack,
+    GroupSnapshot, GroupSnapshotsAnswer, Joined, MoveRequest, Network, NetworksAnswer, ResumeGroupRequest, RollbackRequest,
+    SetNetworksRequest, SnapshotRequest,
 };
 
 impl Client {
@@ -78,6 +79,30 @@ impl Client {
     /// Fails if the network is not found, or a node does not respond.
     pub async fn kill_network(&self, name: &str) -> Result<Parsed<Group>, ClientError> {
         self.post(&path(&["networks", name, "kill"]), &()).await
+    }
+
+    /// Saves a checkpoint of a network's group.
+    ///
+    /// # Errors
+    /// Fails if the network has no running members, or one of them cannot be saved.
+    pub async fn checkpoint_network(
+        &self,
+        name: &str,
+        request: &CheckpointRequest,
+    ) -> Result<Parsed<GroupCheckpoint>, ClientError> {
+        self.post(&path(&["networks", name, "checkpoint"]), request).await
+    }
+
+    /// Returns the machines of a group's checkpoint to it.
+    ///
+    /// # Errors
+    /// Fails if the checkpoint is not found, or one of its machines cannot start.
+    pub async fn roll_back_network(
+        &self,
+        name: &str,
+        request: &RollbackRequest,
+    ) -> Result<Parsed<GroupRolledBack>, ClientError> {
+        self.post(&path(&["networks", name, "rollback"]), request).await
     }
 
     /// Saves the state of a network's group under a name.

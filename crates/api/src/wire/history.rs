@@ -34,6 +34,21 @@ pub struct Event {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "uuid")]
     pub state: Option<Uuid>,
+    /// For a `checkpoint` that was made of a group, the machine's part in it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<GroupPart>,
+}
+
+/// Part of one machine in the checkpoint of a group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct GroupPart {
+    /// ID of the group's checkpoint, which is that of its first machine's.
+    #[schema(value_type = String, format = "uuid")]
+    pub id: Uuid,
+    /// Number of machines in the group.
+    pub machines: usize,
+    /// Private networks that the machine was on.
+    pub networks: Vec<String>,
 }
 
 /// Kind of an event: `fork`, `branch`, `checkpoint`, `rollback`, `merge`, `adopt` or `move`.
@@ -161,12 +176,12 @@ pub struct CheckpointRequest {
     pub message: Option<String>,
 }
 
-/// Request to return a machine to a checkpoint.
+/// Request to return a machine or a group to a checkpoint.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RollbackRequest {
-    /// ID of a checkpoint of the machine's lineage, or its last 4 or more hex digits; by default the last one in its history,
-    /// or the newest one of a machine that no node has any more.
+    /// ID of a checkpoint of the machine's lineage or of the group, or its last 4 or more hex digits; by default the last one in
+    /// its history, or the newest one if no node has it any more.
     pub checkpoint: Option<String>,
 }
 
@@ -182,6 +197,26 @@ pub struct RolledBack {
     pub effects: Vec<Effect>,
     /// Claims of the lineage since the checkpoint, which remain.
     pub claims: Vec<Claim>,
+}
+
+/// Saved state of a group at one instant, to which it can roll back.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct GroupCheckpoint {
+    /// ID of the checkpoint.
+    #[schema(value_type = String, format = "uuid")]
+    pub id: Uuid,
+    /// The checkpoint of each machine.
+    pub checkpoints: Vec<Checkpoint>,
+}
+
+/// Group that has returned to a checkpoint.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct GroupRolledBack {
+    /// ID of the checkpoint.
+    #[schema(value_type = String, format = "uuid")]
+    pub checkpoint: Uuid,
+    /// Its machines.
+    pub machines: Vec<RolledBack>,
 }
 
 /// Request to replace a machine with another, which takes over its ID.

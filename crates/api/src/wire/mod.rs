@@ -43,7 +43,8 @@ pub use events::{ClusterEvent, EventsQuery, MISSED};
 pub use fork::{BranchRequest, Child, ForkAnswer, ForkRequest, ForkSource, Freeze, Guest, Stages};
 pub use history::{
     AdoptRequest, Checkpoint, CheckpointRequest, Claim, ClaimAnswer, ClaimRequest, Effect, Event, EventKind, ForkPurpose,
-    History, HistoryAnswer, Inheritance, MoveRequest, Moved, RollbackRequest, RolledBack,
+    GroupCheckpoint, GroupPart, GroupRolledBack, History, HistoryAnswer, Inheritance, MoveRequest, Moved, RollbackRequest,
+    RolledBack,
 };
 pub use jobs::{
     Inputs, JobAnswer, JobHere, JobOnNode, JobRequest, JobRow, JobSpread, JobsAnswer, LogQuery, ResultsQuery, TaskAnswer,

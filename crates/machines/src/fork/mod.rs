@@ -55,6 +55,7 @@ pub(crate) use local::spec_of;
 pub use nat::{NatForkError, wants_internet};
 pub(crate) use remote::opens_provisional;
 pub(crate) use route::check_open;
+pub(crate) use together::nodes_for_group;
 pub use wait::Gone;
 
 /// Forks and branches machines.

@@ -6,6 +6,7 @@ use api::wire::{ForkAnswer, ForkRequest};
 use api::{Caller, ErrorCode};
 use control::State;
 use control::place::{Headroom, Loads};
+use control::state::{Holder, ImageKey};
 use membership::{OperationError, labels};
 use tokio::time::Instant;
 use types::{NodeId, Tenant};
@@ -72,4 +73,26 @@ fn node_for_all(state: &State, loads: &Loads, caller: &Caller, request: &ForkReq
     };
     // If none does, the fork on the first one reports what it lacks.
     candidates.iter().copied().take(CANDIDATES_MAX).find(takes_all).or(candidates.first().copied())
+}
+
+/// Returns a few nodes for the machines of a group: first those that have most of their images, and then those with most free memory.
+pub(crate) fn nodes_for_group(state: &State, images: &[ImageKey]) -> Vec<NodeId> {
+    let headrooms = Headroom::of_nodes(state);
+    let is_able = |id: &NodeId| {
+        let node = &state.nodes[id];
+        node.is_open() && !node.is_stopping() && node.facts.labels.contains_key(labels::NETWORK)
+    };
+    let lacks = |node: &NodeId, key: &ImageKey| {
+        !state.images.get(key).and_then(|image| image.holders.get(node)).is_some_and(Holder::is_settled)
+    };
+
+    let mut nodes: Vec<NodeId> = headrooms.keys().copied().filter(is_able).collect();
+    nodes.sort_by_key(|node| (images.iter().filter(|key| lacks(node, key)).count(), Reverse(headrooms[node].now.memory_bytes)));
+
+    // The nodes that have the images may all be full.
+    let emptiest =
+        nodes.iter().skip(storage::paused::CANDIDATES_MAX).copied().max_by_key(|node| headrooms[node].now.memory_bytes);
+    nodes.truncate(storage::paused::CANDIDATES_MAX);
+    nodes.extend(emptiest);
+    nodes
 }

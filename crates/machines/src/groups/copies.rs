@@ -21,22 +21,20 @@ use membership::peers::{Call, Message};
 use membership::placing::name_of;
 use membership::{ClusterError, LocalNode, OperationError, node_names};
 use node::service::{Capture, ForkSpec, Offer, remote_fork_timeout};
-use node::{MachineGuard, NodeError, Service};
+use node::{MachineGuard, NodeError};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use types::time::microseconds;
-use types::{Guard, ImageId, MachineId, NodeId, Tenant};
+use types::{ImageId, MachineId, NodeId, Tenant};
 
 use super::blueprint::{Blueprint, check_networks_stay_apart};
 use crate::error::check_own;
 use crate::fork::{Forks, check_open, opens_provisional};
 use crate::networks::Unit;
-use crate::{POLL_INTERVAL, batch};
+use crate::{POLL_INTERVAL, batch, captures};
 
 /// Maximum number of machines in all copies that one request starts.
 const MACHINES_MAX: u64 = 1024;
-/// Interval between the captures of members in tests without [`Guard::CommonPause`], so that their states certainly differ.
-const UNGUARDED_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Asks a node to start copies of a group.
 #[derive(Debug, Serialize, Deserialize)]
@@ -107,7 +105,7 @@ impl Copies {
 
             // A node that has not responded may have started the copies, which need the images.
             if started.as_ref().is_err_and(|error| !is_unanswered(error)) {
-                this.discard(captures).await;
+                captures::discard(&this.local, captures).await;
             }
             started
         });
@@ -162,44 +160,7 @@ impl Copies {
         let ids = Vec::from_iter(held.guards.iter().map(MachineGuard::id));
         let children = if is_here { machines } else { 0 };
         self.local.host().run_mutating(move |service| service.admit_captures(&ids, children)).await?;
-        Ok((blueprints, self.capture_at_once(&held.guards).await?))
-    }
-
-    /// No machine runs between the first capture and the last, so none has received anything that another has yet to send.
-    pub(crate) async fn capture_at_once(&self, guards: &[MachineGuard]) -> Result<Vec<Capture>, NodeError> {
-        let to_stop = if guards.len() > 1 && Guard::CommonPause.stands() { guards } else { &[] };
-        let (interruptions, mut failure) =
-            batch::partition(to_stop.iter().map(|guard| self.local.change(guard, Service::interrupt))).await;
-
-        let mut captures = Vec::new();
-        if failure.is_none() {
-            (captures, failure) =
-                batch::partition(guards.iter().zip(0..).map(|(guard, turn)| self.capture_one(guard, turn))).await;
-        }
-
-        // The restarts must not wait in a queue.
-        let restarts = interruptions.into_iter().map(|interruption| node::spawn::blocking(move || drop(interruption)));
-        let restarted = batch::complete(restarts).await;
-        match failure.or(restarted.err()) {
-            None => Ok(captures),
-            Some(error) => {
-                self.discard(captures).await;
-                Err(error)
-            }
-        }
-    }
-
-    async fn capture_one(&self, guard: &MachineGuard, turn: u32) -> Result<Capture, NodeError> {
-        if !Guard::CommonPause.stands() {
-            tokio::time::sleep(UNGUARDED_INTERVAL * turn).await;
-        }
-        self.local.change(guard, move |service, guard| service.capture(guard)).await
-    }
-
-    pub(crate) async fn discard(&self, captures: Vec<Capture>) {
-        // This fails only if the node is stopping.
-        let _ =
-            self.local.run_unlimited(move |service| captures.iter().for_each(|capture| service.discard_capture(capture))).await;
+        Ok((blueprints, captures::at_once(&self.local, &held.guards, true).await?))
     }
 
     async fn branch_here(

@@ -2,7 +2,7 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | this one | pause, resume, move and kill, which are those of single machines with several at once |
+//! | this one | pause, resume, move, checkpoint, rollback and kill, which are those of single machines with several at once |
 //! | `blueprint` | what a copy keeps of its original |
 //! | `copies` | captures a group at one instant, and starts copies of it |
 //! | `snapshots` | saves such a capture, and starts copies of that |
@@ -13,30 +13,34 @@ mod snapshots;
 
 use std::sync::Arc;
 
-use api::wire::{Group, GroupMember, KillRequest, ResumeGroupRequest, ResumeRequest};
+use api::wire::{Group, GroupCheckpoint, GroupMember, GroupRolledBack, KillRequest, ResumeGroupRequest, ResumeRequest};
 use api::{Caller, ErrorCode, NetworkName};
 use membership::OperationError;
 use membership::background::run_to_completion;
 use node::settings::Record;
 use types::NodeId;
 
+use crate::checkpoints::Checkpoints;
 use crate::inventory::Machines;
 use crate::moves::Moves;
 use crate::networks::{Networks, Unit, parse_any_name};
 use crate::pause::Pauses;
+use crate::rollbacks::Rollbacks;
 pub use copies::{Copies, CopyRequest};
 pub use snapshots::{GroupSnapshots, templates_of_snapshot};
 
 /// Number of times that a group's machines are killed, since others may join it or be resumed meanwhile.
 const KILL_ROUNDS: u32 = 3;
 
-/// Pauses, resumes, moves and kills groups.
+/// Applies the operations of single machines to groups.
 #[derive(derive_new::new)]
 pub struct Groups {
     networks: Arc<Networks>,
     pauses: Arc<Pauses>,
     moves: Arc<Moves>,
     machines: Arc<Machines>,
+    checkpoints: Arc<Checkpoints>,
+    rollbacks: Arc<Rollbacks>,
 }
 
 impl Groups {
@@ -79,6 +83,41 @@ impl Groups {
         let network = self.networks.group_here(caller, given).await?;
         let departure = self.moves.move_unit(Unit::Group(network.clone()), to).await?;
         Ok(view(&network, members_of(&departure.records, Some(departure.node))))
+    }
+
+    /// Saves a checkpoint of the group of a network whose members run on this node.
+    ///
+    /// # Errors
+    /// As [`Checkpoints::checkpoint`], for all its machines together.
+    pub async fn checkpoint(
+        self: &Arc<Self>,
+        caller: &Caller,
+        given: &str,
+        message: Option<String>,
+    ) -> Result<GroupCheckpoint, OperationError> {
+        let network = self.networks.group_here(caller, given).await?;
+        let this = Arc::clone(self);
+        let saving = async move {
+            let held = this.networks.hold(&Unit::Group(network)).await?;
+            this.checkpoints.save(&held.guards, message, true).await
+        };
+
+        let checkpoints = self.checkpoints.save_with_copies(saving).await?;
+        Ok(GroupCheckpoint { id: checkpoints[0].id, checkpoints })
+    }
+
+    /// Returns the machines of a checkpoint of a network's group to it.
+    ///
+    /// # Errors
+    /// As [`Rollbacks::roll_back`], for all its machines together.
+    pub async fn roll_back(
+        &self,
+        caller: &Caller,
+        given: &str,
+        checkpoint: Option<String>,
+    ) -> Result<GroupRolledBack, OperationError> {
+        let network = parse_any_name(caller, given)?;
+        self.rollbacks.roll_back_group(caller, &network, checkpoint).await
     }
 
     /// Kills the running and paused machines that a network connects, and returns them.

@@ -6,7 +6,6 @@
 //!
 //! The record comes first, so that the templates of a snapshot that a crash has interrupted can be found and removed.
 
-use std::cmp::Reverse;
 use std::sync::Arc;
 
 use api::network_name::{is_suffix, new_suffix};
@@ -14,16 +13,13 @@ use api::rules::GROUP_SNAPSHOT_RECORDS;
 use api::wire::{CopiesAnswer, CopyGroupRequest, ForkRequest, ForkSource, Group, GroupSnapshot, GroupSnapshotsAnswer};
 use api::{Caller, ErrorCode, NetworkName};
 use control::State;
-use control::place::Headroom;
-use control::state::{Holder, ImageKey};
+use control::state::ImageKey;
 use membership::background::run_to_completion;
-use membership::labels::NETWORK;
 use membership::{LocalNode, Membership, OperationError};
 use node::NodeError;
 use node::service::Capture;
 use node::unix_ms;
 use serde::{Deserialize, Serialize};
-use storage::paused::CANDIDATES_MAX;
 use storage::templates::Templates;
 use tenants::quotas::Quotas;
 use tokio::time::Instant;
@@ -32,9 +28,9 @@ use types::{FullName, Name, NodeId, Secret};
 
 use super::blueprint::Blueprint;
 use super::copies::{Copies, CopyRequest, Source, count_machines, is_unanswered};
-use crate::batch;
-use crate::fork::{Forks, LOAD_POLL_INTERVAL, LOAD_TIMEOUT, is_not_loaded};
+use crate::fork::{Forks, LOAD_POLL_INTERVAL, LOAD_TIMEOUT, is_not_loaded, nodes_for_group};
 use crate::networks::{Unit, change_record};
+use crate::{batch, captures};
 
 /// Maximum length of a snapshot's name, with which the names of its templates begin.
 const NAME_BYTES_MAX: usize = 40;
@@ -147,7 +143,7 @@ impl GroupSnapshots {
 
             let saved = this.save(&caller, &name, stored, &captures, allows_variables).await;
             if saved.is_err() {
-                this.copies.discard(captures).await;
+                captures::discard(&this.local, captures).await;
             }
             saved
         })
@@ -284,7 +280,7 @@ impl GroupSnapshots {
         }
         let nodes = match &request.on {
             Some(on) => vec![self.copies.find_open(on).await?],
-            None => nodes_for(&state, &images),
+            None => nodes_for_group(&state, &images),
         };
 
         let this = Arc::clone(self);
@@ -338,27 +334,6 @@ impl GroupSnapshots {
         let from = self.forks.open_on(state, node, image, request).await?.from;
         Ok(Source { blueprint: member.clone(), from, inheritance: None })
     }
-}
-
-/// Returns a few nodes for the copies: first those that have most of their images, and then those with most free memory.
-fn nodes_for(state: &State, images: &[ImageKey]) -> Vec<NodeId> {
-    let headrooms = Headroom::of_nodes(state);
-    let is_able = |id: &NodeId| {
-        let node = &state.nodes[id];
-        node.is_open() && !node.is_stopping() && node.facts.labels.contains_key(NETWORK)
-    };
-    let lacks = |node: &NodeId, key: &ImageKey| {
-        !state.images.get(key).and_then(|image| image.holders.get(node)).is_some_and(Holder::is_settled)
-    };
-
-    let mut nodes: Vec<NodeId> = headrooms.keys().copied().filter(is_able).collect();
-    nodes.sort_by_key(|node| (images.iter().filter(|key| lacks(node, key)).count(), Reverse(headrooms[node].now.memory_bytes)));
-
-    // The nodes that have the images may all be full.
-    let emptiest = nodes.iter().skip(CANDIDATES_MAX).copied().max_by_key(|node| headrooms[node].now.memory_bytes);
-    nodes.truncate(CANDIDATES_MAX);
-    nodes.extend(emptiest);
-    nodes
 }
 
 fn key_of(name: &FullName) -> String {

@@ -59,6 +59,17 @@ impl From<MachineId> for Subject {
     }
 }
 
+/// The connections that a machine keeps when it replaces another.
+#[derive(Clone, Copy, Debug)]
+pub enum KeptConnections {
+    /// It keeps its link.
+    All,
+    /// It has a new link, and the other members of its private networks are replaced with it.
+    ToMembers,
+    /// It has a new link.
+    None,
+}
+
 /// Result of giving a child its identity: timings, addresses and hostname.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Readiness {
@@ -222,7 +233,7 @@ pub fn assign_copy(
     Ok(send_identity(greet(stream, reconnect, TIMEOUT)?, subject, link, &without, since)?.readiness)
 }
 
-/// Gives a running machine the identity of the one that it replaces. If it keeps its link, it also keeps its connections.
+/// Gives a running machine the identity of the one that it replaces.
 ///
 /// # Errors
 /// As for [`assign`].
@@ -231,12 +242,14 @@ pub fn reassign(
     reconnect: Reconnect<'_>,
     subject: Subject,
     link: Option<Link>,
-    is_new_link: bool,
+    kept: KeptConnections,
     since: Instant,
 ) -> Result<Readiness, AgentError> {
     let mut without = skipped_steps();
-    if !is_new_link {
-        without.extend(NETWORK_STEPS.map(str::to_owned));
+    match kept {
+        KeptConnections::All => without.extend(NETWORK_STEPS.map(str::to_owned)),
+        KeptConnections::ToMembers => without.push(MEMBER_CONNECTIONS.to_owned()),
+        KeptConnections::None => {}
     }
     Ok(send_identity(greet(stream, reconnect, TIMEOUT)?, subject, link, &without, since)?.readiness)
 }

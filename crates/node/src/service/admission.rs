@@ -68,9 +68,10 @@ impl Service {
         if self.machines.memory_use().limit_bytes.is_none() {
             return Ok(());
         }
+
+        let what = if children == 0 { "the snapshot" } else { "the copy of the group" };
         let image_bytes: u64 = ids.iter().map(|id| self.machines.changed_bytes(*id)).sum();
-        self.machines
-            .check_room("the copy of the group", image_bytes.saturating_add(children.saturating_mul(MACHINE_BYTES_MIN)))
+        self.machines.check_room(what, image_bytes.saturating_add(children.saturating_mul(MACHINE_BYTES_MIN)))
     }
 
     /// Checks that the node is within its memory limit before it loads a saved image, whose memory is read on demand.

@@ -26,7 +26,7 @@ impl Drop for Interruption {
     }
 }
 
-/// The image of a machine's state, whose children are its branches. It must be kept, offered, saved or discarded.
+/// The image of a machine's state. It must be kept, offered, saved or discarded.
 #[derive(Clone, Debug)]
 pub struct Capture(Image);
 
@@ -52,12 +52,14 @@ impl Service {
         Ok(interruption)
     }
 
-    /// Freezes a machine. Its memory may still be copied after this has returned.
+    /// Freezes a machine. Its memory may still be copied after this has returned. With `is_branch`, the image's children inherit
+    /// the machine's history.
     ///
     /// # Errors
     /// [`NodeError`] if the machine has ended or cannot be frozen.
-    pub fn capture(&self, guard: &MachineGuard) -> Result<Capture, NodeError> {
-        self.freeze_branch(guard.id()).map(|(image, _)| Capture(image))
+    pub fn capture(&self, guard: &MachineGuard, is_branch: bool) -> Result<Capture, NodeError> {
+        let image = if is_branch { self.freeze_branch(guard.id())?.0 } else { self.freeze_to_save(guard.id())? };
+        Ok(Capture(image))
     }
 
     /// Records that all children of a capture have been started on this node. Does not block.

@@ -16,7 +16,7 @@ use super::links::Succession;
 use super::machines::Machines;
 use crate::engine::{EngineError, ErrorKind};
 use crate::error::NodeError;
-use crate::guest::identity::{self, Subject};
+use crate::guest::identity::{self, KeptConnections, Subject};
 use crate::history::{Ancestor, Merged, difference, origin, sum, union, with_event, with_merge};
 use crate::lifecycle::{Step, transition};
 use crate::published::{Ports, Published};
@@ -24,12 +24,21 @@ use crate::registry::{Machine, MachineGuard, Origin, Start};
 use crate::settings::{MachineSettings, Record, lifetime};
 
 /// A machine that takes over the ID of another.
-struct Successor {
+pub struct Successor {
     id: MachineId,
     history: History,
     /// The part of its worker's traffic that `history` has.
     recorded: Arc<[Effect]>,
-    network: Succession,
+    keeps_members: bool,
+}
+
+impl Successor {
+    /// Returns the machine `id`, which continues with this history. With `keeps_members` it keeps its connections on private
+    /// networks, because its peers have successors of the same instant.
+    #[must_use]
+    pub fn new(id: MachineId, history: History, keeps_members: bool) -> Self {
+        Self { id, history, recorded: Arc::default(), keeps_members }
+    }
 }
 
 impl Machines {
@@ -162,12 +171,12 @@ impl Service {
         let history = History { effects, ..with_event(&successor.history, event) };
         let Some(copy) = copy else {
             let recorded = traffic.into_iter().map(|effect| Effect { machine: id, ..effect }).collect();
-            return self.replace(guard, old, child, history, recorded);
+            return self.replace(guard, old, Successor { recorded, ..Successor::new(child, history, false) });
         };
 
         // A child that has been killed must not live on in its copy.
         self.machines.registry.running_machine(child).inspect_err(|_| _ = self.discard(copy))?;
-        self.take_over(guard, old, copy, history)?;
+        self.take_over(guard, old, Successor::new(copy, history, false))?;
 
         if let Ok(child) = self.machines.registry.claim(child) {
             self.machines.end_claimed(child, &format!("it continues as {id}"))?;
@@ -181,46 +190,35 @@ impl Service {
     ///
     /// # Errors
     /// [`NodeError`] if `successor` is not running, or the machine has been killed since. `successor` is then discarded.
-    pub fn take_over(
-        &self,
-        guard: &MachineGuard,
-        old: &Machine,
-        successor: MachineId,
-        history: History,
-    ) -> Result<(), NodeError> {
-        self.replace(guard, old, successor, history, Arc::default()).inspect_err(|_| _ = self.discard(successor))
+    pub fn take_over(&self, guard: &MachineGuard, old: &Machine, successor: Successor) -> Result<(), NodeError> {
+        let child = successor.id;
+        self.replace(guard, old, successor).inspect_err(|_| _ = self.discard(child))
     }
 
     /// Like [`Self::take_over`], for a machine that no node has.
     ///
     /// # Errors
     /// [`NodeError`] if `successor` is not running.
-    pub fn restore(&self, guard: &MachineGuard, old: &Record, successor: MachineId, history: History) -> Result<(), NodeError> {
-        let rename =
-            |network| self.rename(guard, old, None, Successor { id: successor, history, recorded: Arc::default(), network });
-        self.machines.prepare_succession(old).and_then(rename).inspect_err(|_| _ = self.discard(successor))
+    pub fn restore(&self, guard: &MachineGuard, old: &Record, successor: Successor) -> Result<(), NodeError> {
+        let child = successor.id;
+        let rename = |network| self.rename(guard, old, None, successor, network);
+        self.machines.prepare_succession(old).and_then(rename).inspect_err(|_| _ = self.discard(child))
     }
 
-    fn replace(
-        &self,
-        guard: &MachineGuard,
-        old: &Machine,
-        successor: MachineId,
-        history: History,
-        recorded: Arc<[Effect]>,
-    ) -> Result<(), NodeError> {
+    fn replace(&self, guard: &MachineGuard, old: &Machine, successor: Successor) -> Result<(), NodeError> {
         let id = old.forked.id;
+        let child = successor.id;
 
         // Once the machine is killed, the loss of its successor would leave neither.
-        self.machines.registry.hold_successor(successor)?;
-        let _hold = DropGuard::new((), |()| self.machines.registry.release_successor(successor));
+        self.machines.registry.hold_successor(child)?;
+        let _hold = DropGuard::new((), |()| self.machines.registry.release_successor(child));
         let record = Record { console: self.machines.console_to_keep(id), ..old.record() };
         let network = self.machines.prepare_succession(&record)?;
 
         if self.leave(guard) == Some(Reason::Killed) && old.is_live() {
             return Err(NodeError::Ended { id: id.to_string(), reason: Reason::Killed, detail: "killed meanwhile".to_owned() });
         }
-        self.rename(guard, &record, old.is_live().then_some(old), Successor { id: successor, history, recorded, network })
+        self.rename(guard, &record, old.is_live().then_some(old), successor, network)
     }
 
     /// Gives `successor` an unused ID and its terms. `live` is the entry that had them, if it was running until now.
@@ -230,8 +228,9 @@ impl Service {
         old: &Record,
         live: Option<&Machine>,
         successor: Successor,
+        network: Succession,
     ) -> Result<(), NodeError> {
-        let Successor { id: successor, history, recorded, network } = successor;
+        let Successor { id: successor, history, recorded, keeps_members } = successor;
         let id = old.id;
         let machines = &self.machines;
         let began = Instant::now();
@@ -274,7 +273,11 @@ impl Service {
             tracing::warn!(machine = %id, %error, "cannot publish ports again");
         }
         if machines.known(id).is_some_and(|machine| machine.class.devices() != Devices::None) {
-            let is_new_link = network.plug.is_some();
+            let kept = match network.plug {
+                None => KeptConnections::All,
+                Some(_) if keeps_members => KeptConnections::ToMembers,
+                Some(_) => KeptConnections::None,
+            };
             if let Some(plug) = network.plug {
                 // This fails only if the worker has.
                 link = Some(self.engine.plug(id, plug).map_err(|error| machines.end_failed(id, error))?);
@@ -286,7 +289,7 @@ impl Service {
 
             let subject = Subject { id, namesake: old.namesake().id };
             let assign = |stream| {
-                let assigned = identity::reassign(stream, &|| self.engine.connect(id).ok(), subject, link, is_new_link, began);
+                let assigned = identity::reassign(stream, &|| self.engine.connect(id).ok(), subject, link, kept, began);
                 assigned.map_err(|error| crate::guest::guest_error("setting the identity", &error, &[]))
             };
             match self.engine.connect(id).and_then(assign) {

@@ -62,6 +62,7 @@ use super::registry::{Counts, Registry};
 pub use api::rules::COUNT_MAX;
 pub use captures::{Capture, Interruption};
 pub use fork::{EncodedPatch, ForkFrom, ForkReport, ForkSpec, UNSTARTED_BYTES, remote_fork_timeout};
+pub use history::Successor;
 pub use images::{Building, HeldImage, HostImages, ImageView, Images};
 pub use machines::{Killed, MachineView, Machines};
 pub use memory::MemoryUse;

@@ -36,7 +36,7 @@ impl Service {
         self.save_frozen(&image, |key| names::paused(id, key))
     }
 
-    fn freeze_to_save(&self, id: MachineId) -> Result<Image, NodeError> {
+    pub(super) fn freeze_to_save(&self, id: MachineId) -> Result<Image, NodeError> {
         let (facts, _) = self.machines.freeze(id)?;
         Ok(self.images.register_image(facts, Origin::Machine(id), None))
     }

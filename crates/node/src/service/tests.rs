@@ -492,7 +492,7 @@ fn machine_outlives_a_successor_that_another_operation_has_taken() {
     let _moving = service.begin(&successor, Step::Move).unwrap();
 
     let history = crate::history::of_fork(guard.id(), None);
-    service.take_over(&guard, &old, successor.id(), history).unwrap_err();
+    service.take_over(&guard, &old, super::Successor::new(successor.id(), history, false)).unwrap_err();
     assert!(machines.known(guard.id()).is_some_and(|machine| machine.is_live()));
 }
 

@@ -5,7 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::network_name::{of_copy, original_of};
-use api::wire::{CopiesAnswer, CreateNetworkRequest, Group, GroupSnapshotsAnswer, Network, NetworksAnswer, Quota};
+use api::wire::{
+    Checkpoint, CopiesAnswer, CreateNetworkRequest, Group, GroupCheckpoint, GroupRolledBack, GroupSnapshotsAnswer, Network,
+    NetworksAnswer, Quota,
+};
 use control::Command;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
@@ -28,6 +31,7 @@ enum Operation {
     PauseAndResume,
     Move,
     SnapshotAndFork,
+    CheckpointAndRollback,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,6 +133,10 @@ async fn operate_without_faults(process: Arc<Process>) -> Result<[MachineId; 3],
         return Err("the group has not moved".to_owned());
     }
 
+    roll_back_together(&process, &ids).await?;
+    let home = home_of(world, &ids)?;
+    let other = other_host(world, home);
+
     process.post::<Value>("/v1/networks/front/snapshot", json!({ "name": "saved" })).await?;
     let forked: CopiesAnswer = process.post("/v1/network-snapshots/saved/fork", json!({ "on": name_of(other) })).await?;
     check_copy(world, &forked.copies[0], other)?;
@@ -136,13 +144,61 @@ async fn operate_without_faults(process: Arc<Process>) -> Result<[MachineId; 3],
     Ok(ids)
 }
 
+/// The last of the machines writes to a volume.
+async fn roll_back_together(process: &Process, ids: &[MachineId; 3]) -> Outcome {
+    let world = &process.world;
+    let memories = || ids.map(|id| world.processes().iter().find_map(|of| of.engine.memory_of(id)));
+    let roll_back = |body: Value| process.post::<GroupRolledBack>("/v1/networks/front/rollback", body);
+    let expect_memories = |expected| match memories() {
+        found if found == expected => home_of(world, ids).map(drop),
+        found => Err(format!("the group has {found:?} after a rollback to {expected:?}")),
+    };
+
+    expect_refusal(roll_back(json!({})).await, "has no checkpoint")?;
+    let single: Checkpoint = process.post(&format!("/v1/machines/{}/checkpoint", ids[0]), json!({})).await?;
+    expect_refusal(roll_back(json!({ "checkpoint": single.id })).await, "was not made of the group")?;
+
+    let saved = memories();
+    let checkpoint: GroupCheckpoint = process.post("/v1/networks/back/checkpoint", json!({})).await?;
+    for id in ids {
+        write(world, *id).await?;
+    }
+
+    // One paused member keeps all as they are.
+    let written = memories();
+    process.operate(ids[1], "pause", json!({})).await?;
+    expect_refusal(roll_back(json!({})).await, "paused")?;
+    process.operate(ids[1], "resume", json!({})).await?;
+    expect_memories(written)?;
+
+    process.kill(ids[0]).await?;
+    roll_back(json!({ "checkpoint": checkpoint.checkpoints[2].id })).await?;
+    expect_memories(saved)?;
+
+    write(world, ids[2]).await?;
+    let home = home_of(world, ids)?;
+    process.post::<Group>("/v1/networks/front/kill", json!({})).await?;
+    commit(world, Command::Cordon { node: world.process(home).node, is_cordoned: true }).await?;
+    roll_back(json!({})).await?;
+    commit(world, Command::Cordon { node: world.process(home).node, is_cordoned: false }).await?;
+    expect_memories(saved)?;
+
+    process.services.checkpoints.remove_checkpoint(&admin(), &checkpoint.checkpoints[1].id.to_string()).await.map_err(text)?;
+    expect_refusal(roll_back(json!({ "checkpoint": checkpoint.id })).await, "not found")
+}
+
 pub(super) async fn survive_faults(world: &Arc<World>) -> Outcome {
     world.process(0).run(|process| async move { create_networks(&process).await }).await?;
     reach(world, "the group runs", restore).await?;
 
-    for operation in
-        [Operation::Branch, Operation::PauseAndResume, Operation::Move, Operation::SnapshotAndFork, Operation::Move]
-    {
+    for operation in [
+        Operation::Branch,
+        Operation::PauseAndResume,
+        Operation::Move,
+        Operation::SnapshotAndFork,
+        Operation::Move,
+        Operation::CheckpointAndRollback,
+    ] {
         let has_members = |host: &usize| !world.process(*host).service.machines().members().is_empty();
         let home = (0..world.host_count()).find(has_members).unwrap_or(0);
         let other = other_host(world, home);
@@ -174,6 +230,9 @@ async fn operate(process: &Process, operation: Operation, to: usize) -> Outcome 
         Operation::Branch => vec![("networks/front/branch", on)],
         Operation::PauseAndResume => vec![("networks/back/pause", json!({})), ("networks/front/resume", on)],
         Operation::Move => vec![("networks/back/move", json!({ "to": name_of(to) }))],
+        Operation::CheckpointAndRollback => {
+            vec![("networks/front/checkpoint", json!({})), ("networks/back/rollback", json!({}))]
+        }
         Operation::SnapshotAndFork => {
             vec![("networks/front/snapshot", json!({ "name": "saved" })), ("network-snapshots/saved/fork", on)]
         }

@@ -67,7 +67,7 @@ pub(super) async fn keep_ends_across_a_restart(process: Arc<Process>) -> Outcome
     sleep(OWNED_AGE + SETTLE).await;
 
     let saved = fork(&process, host, json!({ "name": "work" })).await?;
-    process.operate(saved, "checkpoints", json!({})).await?;
+    process.operate(saved, "checkpoint", json!({})).await?;
     let killed = fork(&process, host, json!({ "name": "done" })).await?;
     process
         .services
