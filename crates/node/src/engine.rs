@@ -1,6 +1,8 @@
 //! [`Engine`], the interface between the node and the backend that runs its machines. The real engine is [`kvm`](super::kvm);
 //! API tests use a fake without machines. Engine calls block (a fork takes a fraction of a millisecond, a freeze some
 //! milliseconds, a load seconds), so the node makes them on blocking threads.
+//!
+//! No method has a default that stands in for a feature, so each engine states what it lacks.
 
 mod error;
 mod facts;
@@ -40,17 +42,13 @@ pub trait Machines: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::UnknownMachine`], [`ErrorKind::Ended`], or [`ErrorKind::Guest`] if it has no agent.
-    fn connect(&self, _machine: MachineId) -> Result<UnixStream, EngineError> {
-        Err(no_guests())
-    }
+    fn connect(&self, machine: MachineId) -> Result<UnixStream, EngineError>;
 
     /// Keeps a connection that is as good as new for the next [`Self::connect`], which saves the guest the work of accepting one.
-    fn keep_connection(&self, _machine: MachineId, _stream: UnixStream) {}
+    fn keep_connection(&self, machine: MachineId, stream: UnixStream);
 
     /// Returns the guest network, if this node was started with one.
-    fn guest_network(&self) -> Option<&GuestNetwork> {
-        None
-    }
+    fn guest_network(&self) -> Option<&GuestNetwork>;
 
     /// Returns whether [`Self::make_link`] can succeed.
     fn has_guest_network(&self) -> bool {
@@ -69,9 +67,7 @@ pub trait Machines: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::UnknownMachine`] or [`ErrorKind::Ended`].
-    fn plug(&self, _machine: MachineId, _plug: Plug) -> Result<Link, EngineError> {
-        Err(no_guests())
-    }
+    fn plug(&self, machine: MachineId, plug: Plug) -> Result<Link, EngineError>;
 
     /// Returns the gateway, if this node filters its guests' traffic and gives them internet access.
     fn gateway(&self) -> Option<&Gateway> {
@@ -82,58 +78,42 @@ pub trait Machines: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::UnknownMachine`] or [`ErrorKind::Ended`].
-    fn set_running(&self, _machine: MachineId, _is_to_run: bool) -> Result<(), EngineError> {
-        Err(no_guests())
-    }
+    fn set_running(&self, machine: MachineId, is_to_run: bool) -> Result<(), EngineError>;
 
     /// Pauses the vCPUs of a machine that will run on after its next freeze, until [`Self::set_running`] resumes them.
     ///
     /// # Errors
     /// As [`Self::set_running`].
-    fn interrupt(&self, machine: MachineId) -> Result<(), EngineError> {
-        self.set_running(machine, false)
-    }
+    fn interrupt(&self, machine: MachineId) -> Result<(), EngineError>;
 
     /// Forks one child of `image` for each ID, concurrently. Results are in the order of the IDs.
     fn fork(&self, image: ImageId, ids: &[MachineId], options: ForkOptions<'_>) -> Vec<Result<Forked, EngineError>>;
 
     /// Whether machines may be without a process.
-    fn parks(&self) -> bool {
-        false
-    }
+    fn parks(&self) -> bool;
 
     /// Adds children of the image of `sibling`, which is a new child, without starting them. Each starts at its first use. Returns
     /// `false`, and adds none, unless the guest of `sibling` has nothing to do.
-    fn fork_later(&self, _sibling: MachineId, _ids: &[MachineId], _limit_bytes: Option<u64>, _identify: Identify) -> bool {
-        false
-    }
+    fn fork_later(&self, sibling: MachineId, ids: &[MachineId], limit_bytes: Option<u64>, identify: Identify) -> bool;
 
     /// Returns the machines that have no process, because they are parked or have not started yet.
-    fn parked(&self) -> HashSet<MachineId> {
-        HashSet::new()
-    }
+    fn parked(&self) -> HashSet<MachineId>;
 
     /// Sets the memory in bytes that is left for parked machines to wake in. If there is none, idle machines are parked early.
-    fn set_room(&self, _bytes: u64) {}
+    fn set_room(&self, bytes: u64);
 
     /// Takes spare children for a fork: as many as it asks for, or none. They are machines from now on, and are paused.
-    fn take_spares(&self, _request: &SpareRequest) -> Vec<(MachineId, Identified)> {
-        Vec::new()
-    }
+    fn take_spares(&self, request: &SpareRequest) -> Vec<(MachineId, Identified)>;
 
     /// Prepares spare children in the background, for another fork like this one of a template.
-    fn keep_spares(&self, _request: &SpareRequest) {}
+    fn keep_spares(&self, request: &SpareRequest);
 
     /// Whether children start faster once earlier children of their image have run the same code.
-    fn shares_code(&self) -> bool {
-        false
-    }
+    fn shares_code(&self) -> bool;
 
     /// Shares the code that an image's children have run so far. Returns whether they have reached much new code since the last
     /// time.
-    fn share_code(&self, _image: ImageId) -> bool {
-        false
-    }
+    fn share_code(&self, image: ImageId) -> bool;
 
     /// Freezes a running machine into an image of its current state, which records its allow and deny lists. The machine keeps
     /// running.
@@ -154,9 +134,7 @@ pub trait Machines: Send + Sync + 'static {
     /// # Errors
     /// [`EngineError`] for the first command without a reply, or of kind [`ErrorKind::Host`] if this engine runs no guests.
     #[cfg(feature = "bench")]
-    fn probe(&self, _machine: MachineId, _commands: &[vm::probe::Command]) -> Result<Vec<Probed>, EngineError> {
-        Err(no_guests())
-    }
+    fn probe(&self, machine: MachineId, commands: &[vm::probe::Command]) -> Result<Vec<Probed>, EngineError>;
 
     /// Kills a machine and frees its resources. A machine that has already exited is removed.
     ///
@@ -174,98 +152,70 @@ pub trait Machines: Send + Sync + 'static {
     fn measure(&self) -> HashMap<MachineId, (u64, Duration)>;
 
     /// Returns the CPU time that a running machine has used.
-    fn cpu_time(&self, _machine: MachineId) -> Option<Duration> {
-        None
-    }
+    fn cpu_time(&self, machine: MachineId) -> Option<Duration>;
 
     /// Moves some of a machine's private memory to disk, and returns the bytes that this has freed.
     ///
     /// # Errors
     /// [`EngineError`] if the machine is unknown, or the disk is full or fails.
-    fn page_out(&self, _machine: MachineId, _cause: PageOutCause) -> Result<u64, EngineError> {
-        Ok(0)
-    }
+    fn page_out(&self, machine: MachineId, cause: PageOutCause) -> Result<u64, EngineError>;
 
     /// Returns the free disk space for memory that is paged out, in bytes.
-    fn page_out_room_bytes(&self) -> u64 {
-        0
-    }
+    fn page_out_room_bytes(&self) -> u64;
 
     /// Returns an upper estimate of the memory in bytes that a machine's next freeze adds on this node. Does not block.
-    fn changed_bytes(&self, _machine: MachineId) -> u64 {
-        0
-    }
+    fn changed_bytes(&self, machine: MachineId) -> u64;
 
     /// Estimates the bytes that a machine holds beyond the image that it was forked from, shared or not. Does not block.
-    fn written_bytes(&self, _machine: MachineId) -> u64 {
-        0
-    }
+    fn written_bytes(&self, machine: MachineId) -> u64;
 
     /// Returns the total of the disk reads that a machine has shared with its siblings. They are not in its private memory.
-    fn mapped_bytes(&self, _machine: MachineId) -> u64 {
-        0
-    }
+    fn mapped_bytes(&self, machine: MachineId) -> u64;
 
     /// Applies rate limits to a new machine.
     ///
     /// # Errors
     /// [`EngineError`] if the machine is unknown, or this host cannot enforce a limit.
-    fn limit_rates(&self, _machine: MachineId, _limits: api::wire::RateLimits) -> Result<(), EngineError> {
-        Ok(())
-    }
+    fn limit_rates(&self, machine: MachineId, limits: api::wire::RateLimits) -> Result<(), EngineError>;
 
     /// Returns whether [`Self::limit_rates`] can limit CPU time, which needs control groups.
-    fn can_limit_cpu(&self) -> bool {
-        false
-    }
+    fn can_limit_cpu(&self) -> bool;
 
     /// Returns a machine's outbound traffic since its fork.
     ///
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::UnknownMachine`] or [`ErrorKind::Ended`].
-    fn flows(&self, _machine: MachineId) -> Result<Vec<vm::Flow>, EngineError> {
-        Ok(Vec::new())
-    }
+    fn flows(&self, machine: MachineId) -> Result<Vec<vm::Flow>, EngineError>;
 
     /// Gives a machine an ID that no other has. Does not block.
     ///
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::UnknownMachine`].
-    fn rename_machine(&self, _from: MachineId, _to: MachineId) -> Result<(), EngineError> {
-        Err(no_guests())
-    }
+    fn rename_machine(&self, from: MachineId, to: MachineId) -> Result<(), EngineError>;
 
     /// Registers the image that a machine was forked from under a new ID, even if it has been removed.
     ///
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::UnknownMachine`] or [`ErrorKind::Ended`].
-    fn image_of(&self, _machine: MachineId) -> Result<ImageFacts, EngineError> {
-        Err(no_guests())
-    }
+    fn image_of(&self, machine: MachineId) -> Result<ImageFacts, EngineError>;
 
     /// Attaches a volume to a machine, and returns its slot on the guest's volume device.
     ///
     /// # Errors
     /// [`EngineError`] if the machine is unknown, or has no room for the volume.
-    fn attach_volume(&self, _machine: MachineId, _volume: &vm::disk::Volume) -> Result<usize, EngineError> {
-        Err(no_guests())
-    }
+    fn attach_volume(&self, machine: MachineId, volume: &vm::disk::Volume) -> Result<usize, EngineError>;
 
     /// Commits and detaches the volume with this mount point, if the machine has one. The guest must have unmounted it.
     ///
     /// # Errors
     /// [`EngineError`] if the machine is unknown, or the store cannot be written. The volume then stays attached.
-    fn detach_volume(&self, _machine: MachineId, _path: &str) -> Result<(), EngineError> {
-        Err(no_guests())
-    }
+    fn detach_volume(&self, machine: MachineId, path: &str) -> Result<(), EngineError>;
 
     /// Replaces a mount that was persistent in a machine's image with a persistent volume of the same content, and commits that.
     ///
     /// # Errors
     /// [`EngineError`] if the machine is unknown, or the store cannot be written. The mount then stays copy-on-write.
-    fn promote_volume(&self, _machine: MachineId, _volume: &vm::disk::Volume) -> Result<(), EngineError> {
-        Err(no_guests())
-    }
+    fn promote_volume(&self, machine: MachineId, volume: &vm::disk::Volume) -> Result<(), EngineError>;
 
     /// Returns the last 64 KiB of a machine's serial console, oldest first, and the number of older bytes that were dropped.
     ///
@@ -291,9 +241,7 @@ pub trait Images: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`EngineError`], of kind [`ErrorKind::Guest`] if the guest is at fault; nothing is left behind.
-    fn build(&self, _spec: &BuildSpec, _tenant: &Tenant, _progress: &mut dyn FnMut(Stage)) -> Result<ImageFacts, EngineError> {
-        Err(no_guests())
-    }
+    fn build(&self, spec: &BuildSpec, tenant: &Tenant, progress: &mut dyn FnMut(Stage)) -> Result<ImageFacts, EngineError>;
 
     /// Opens an image that other nodes hold. Children can be forked at once, before any of its memory has arrived. If the image
     /// is already present or being fetched, returns it and adds the new holders to its sources.
@@ -314,25 +262,19 @@ pub trait Images: Send + Sync + 'static {
     ///
     /// # Errors
     /// As [`Images::digest`].
-    fn provisional_digest(&self, _image: ImageId) -> Result<Option<Digest>, EngineError> {
-        Ok(None)
-    }
+    fn provisional_digest(&self, image: ImageId) -> Result<Option<Digest>, EngineError>;
 
     /// Encodes an image for [`Images::open_patch`], if it is a small patch over an image whose digest `is_held` accepts.
     ///
     /// # Errors
     /// [`EngineError`] if the image is unknown, or its disk cannot be read.
-    fn encode_patch(&self, _image: ImageId, _is_held: &dyn Fn(Digest) -> bool) -> Result<Option<Vec<u8>>, EngineError> {
-        Ok(None)
-    }
+    fn encode_patch(&self, image: ImageId, is_held: &dyn Fn(Digest) -> bool) -> Result<Option<Vec<u8>>, EngineError>;
 
     /// Makes an image from a patch that another node has encoded.
     ///
     /// # Errors
     /// [`EngineError`] of kind [`ErrorKind::UnknownImage`] if the tenant's image that the patch builds on is not fully in memory.
-    fn open_patch(&self, _tenant: &Tenant, _patch: &[u8]) -> Result<ImageFacts, EngineError> {
-        Err(no_guests())
-    }
+    fn open_patch(&self, tenant: &Tenant, patch: &[u8]) -> Result<ImageFacts, EngineError>;
 
     /// Returns how much of an image is resident. An image created or loaded on this node is fully resident and has no sources.
     ///
@@ -342,13 +284,11 @@ pub trait Images: Send + Sync + 'static {
 
     /// Splits an image's non-zero extents into at most `groups` equal parts, and returns the percentage of each that has arrived.
     /// Returns `None` unless the image is still being read from other nodes.
-    fn arrived(&self, _image: ImageId, _groups: usize) -> Option<Vec<u32>> {
-        None
-    }
+    fn arrived(&self, image: ImageId, groups: usize) -> Option<Vec<u32>>;
 
     /// Frees up to `bytes` of memory by closing stored images that no machine uses, and all retained images. With
     /// `is_urgent`, also closes images that were used a moment ago, and evicts extents that running machines can read again.
-    fn release_memory(&self, _bytes: u64, _is_urgent: bool) {}
+    fn release_memory(&self, bytes: u64, is_urgent: bool);
 
     /// Returns an image's metadata.
     ///
@@ -373,29 +313,23 @@ pub trait Images: Send + Sync + 'static {
     ///
     /// # Errors
     /// As [`Self::forget`].
-    fn retain(&self, image: ImageId) -> Result<(), EngineError> {
-        self.forget(image)
-    }
+    fn retain(&self, image: ImageId) -> Result<(), EngineError>;
 
     /// Frees the images that [`Self::retain`] has kept, except for `wanted`.
-    fn release_retained(&self, _wanted: &HashSet<ImageId>) {}
+    fn release_retained(&self, wanted: &HashSet<ImageId>);
 
     /// Frees the memory of an image unless it is in use. It is first written to the store, if it is not there. The next
     /// fork reads it from there.
-    fn close(&self, _image: ImageId) {}
+    fn close(&self, image: ImageId);
 
     /// Returns the open images that share no memory with their ancestors, if one of them is new since the last call.
-    fn take_unshared(&self) -> Vec<Unshared> {
-        Vec::new()
-    }
+    fn take_unshared(&self) -> Vec<Unshared>;
 
     /// Starts reading all RAM of a stored image in the background.
     ///
     /// # Errors
     /// If the image is unknown or cannot be opened, or memory is short.
-    fn fill(&self, _image: ImageId) -> Result<(), EngineError> {
-        Ok(())
-    }
+    fn fill(&self, image: ImageId) -> Result<(), EngineError>;
 }
 
 /// The backend that runs machines on one host.
@@ -411,12 +345,6 @@ pub trait Engine: Machines + Images + Store {
 
     /// Kills every machine and shell and waits until their memory is freed. No other call may follow.
     fn stop(&self);
-}
-
-/// Returns the error of a fake engine, which runs no guests.
-fn no_guests() -> EngineError {
-    let message = "this engine runs no guests".to_owned();
-    EngineError { kind: ErrorKind::Host, message, remedy: "use a node with a real engine".to_owned() }
 }
 
 /// Returns the error of a node that was started without a guest network.

@@ -13,6 +13,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use network::{GuestNetwork, Link, Plug};
 use pages::client::Client;
 use parking_lot::{Mutex, MutexGuard};
 use store::StoredImage;
@@ -21,11 +22,13 @@ use uuid::Uuid;
 use vm::Class;
 
 use super::engine::{
-    Ended, Engine, EngineError, ErrorKind, ForkOptions, ForkTimes, Forked, Freeze, Guest, ImageFacts, Images, Machines,
-    OpenSpec, PageOutCause, PoolFacts, Residency, SourceState, Store, Usage,
+    Ended, Engine, EngineError, ErrorKind, ForkOptions, ForkTimes, Forked, Freeze, Guest, Identify, ImageFacts, Images,
+    Machines, OpenSpec, PageOutCause, PoolFacts, Residency, SourceState, SpareRequest, Store, Unshared, Usage,
 };
 use crate::data::DataDirectory;
 use crate::engine::named::SavedImages;
+use crate::guest::identity::Identified;
+use crate::guest::template::{BuildSpec, Stage};
 use crate::offer::ImageServer;
 use crate::quic::Credentials;
 use guest::Crash;
@@ -350,6 +353,101 @@ impl Machines for FakeEngine {
         let exit_receiver = self.exit_receiver.lock().take();
         exit_receiver.expect("ended() is called only once")
     }
+
+    fn keep_connection(&self, _machine: MachineId, _stream: UnixStream) {}
+
+    fn guest_network(&self) -> Option<&GuestNetwork> {
+        None
+    }
+
+    fn plug(&self, _machine: MachineId, _plug: Plug) -> Result<Link, EngineError> {
+        Err(no_guests())
+    }
+
+    fn set_running(&self, _machine: MachineId, _is_to_run: bool) -> Result<(), EngineError> {
+        Err(no_guests())
+    }
+
+    fn interrupt(&self, machine: MachineId) -> Result<(), EngineError> {
+        self.set_running(machine, false)
+    }
+
+    fn parks(&self) -> bool {
+        false
+    }
+
+    fn fork_later(&self, _sibling: MachineId, _ids: &[MachineId], _limit_bytes: Option<u64>, _identify: Identify) -> bool {
+        false
+    }
+
+    fn parked(&self) -> HashSet<MachineId> {
+        HashSet::new()
+    }
+
+    fn set_room(&self, _bytes: u64) {}
+
+    fn take_spares(&self, _request: &SpareRequest) -> Vec<(MachineId, Identified)> {
+        Vec::new()
+    }
+
+    fn keep_spares(&self, _request: &SpareRequest) {}
+
+    fn shares_code(&self) -> bool {
+        false
+    }
+
+    fn share_code(&self, _image: ImageId) -> bool {
+        false
+    }
+
+    #[cfg(feature = "bench")]
+    fn probe(&self, _machine: MachineId, _commands: &[vm::probe::Command]) -> Result<Vec<super::engine::Probed>, EngineError> {
+        Err(no_guests())
+    }
+
+    fn cpu_time(&self, _machine: MachineId) -> Option<Duration> {
+        None
+    }
+
+    fn page_out_room_bytes(&self) -> u64 {
+        0
+    }
+
+    fn mapped_bytes(&self, _machine: MachineId) -> u64 {
+        0
+    }
+
+    fn limit_rates(&self, _machine: MachineId, _limits: api::wire::RateLimits) -> Result<(), EngineError> {
+        Ok(())
+    }
+
+    fn can_limit_cpu(&self) -> bool {
+        false
+    }
+
+    fn flows(&self, _machine: MachineId) -> Result<Vec<vm::Flow>, EngineError> {
+        Ok(Vec::new())
+    }
+
+    fn rename_machine(&self, _from: MachineId, _to: MachineId) -> Result<(), EngineError> {
+        Err(no_guests())
+    }
+
+    fn image_of(&self, _machine: MachineId) -> Result<ImageFacts, EngineError> {
+        Err(no_guests())
+    }
+
+    fn attach_volume(&self, _machine: MachineId, _volume: &vm::disk::Volume) -> Result<usize, EngineError> {
+        Err(no_guests())
+    }
+
+    fn detach_volume(&self, _machine: MachineId, _path: &str) -> Result<(), EngineError> {
+        Err(no_guests())
+    }
+
+    fn promote_volume(&self, _machine: MachineId, _volume: &vm::disk::Volume) -> Result<(), EngineError> {
+        Err(no_guests())
+    }
 }
 
 impl Images for FakeEngine {
@@ -449,6 +547,36 @@ impl Images for FakeEngine {
     fn release_memory(&self, _bytes: u64, _is_urgent: bool) {
         self.release_retained(&HashSet::new());
     }
+
+    fn build(&self, _spec: &BuildSpec, _tenant: &Tenant, _progress: &mut dyn FnMut(Stage)) -> Result<ImageFacts, EngineError> {
+        Err(no_guests())
+    }
+
+    fn provisional_digest(&self, _image: ImageId) -> Result<Option<Digest>, EngineError> {
+        Ok(None)
+    }
+
+    fn encode_patch(&self, _image: ImageId, _is_held: &dyn Fn(Digest) -> bool) -> Result<Option<Vec<u8>>, EngineError> {
+        Ok(None)
+    }
+
+    fn open_patch(&self, _tenant: &Tenant, _patch: &[u8]) -> Result<ImageFacts, EngineError> {
+        Err(no_guests())
+    }
+
+    fn arrived(&self, _image: ImageId, _groups: usize) -> Option<Vec<u32>> {
+        None
+    }
+
+    fn close(&self, _image: ImageId) {}
+
+    fn take_unshared(&self) -> Vec<Unshared> {
+        Vec::new()
+    }
+
+    fn fill(&self, _image: ImageId) -> Result<(), EngineError> {
+        Ok(())
+    }
 }
 
 impl Engine for FakeEngine {
@@ -476,6 +604,11 @@ impl Engine for FakeEngine {
         state.machines.clear();
         state.stopped = true;
     }
+}
+
+fn no_guests() -> EngineError {
+    let message = "this engine runs no guests".to_owned();
+    EngineError { kind: ErrorKind::Host, message, remedy: "use a node with a real engine".to_owned() }
 }
 
 fn unknown_machine(id: &MachineId) -> EngineError {

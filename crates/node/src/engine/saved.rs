@@ -8,7 +8,7 @@ use control::state::ImageKey;
 use store::StoredImage;
 use types::{Digest, DiskSize, FullName, Head, ImageId, Tenant};
 
-use super::{EngineError, Holders, ImageFacts, OpenSpec, no_guests};
+use super::{EngineError, Holders, ImageFacts, OpenSpec};
 use crate::engine::named::SavedImages;
 
 /// Moves images between the host's memory and its store.
@@ -26,9 +26,7 @@ pub trait Store: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`EngineError`] if the image needs another CPU, or its state is invalid.
-    fn check_runnable(&self, _head: &Head, _name: &FullName) -> Result<(), EngineError> {
-        Ok(())
-    }
+    fn check_runnable(&self, head: &Head, name: &FullName) -> Result<(), EngineError>;
 
     /// Registers a stored image. Its memory is read when a child needs it.
     ///
@@ -41,9 +39,7 @@ pub trait Store: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`EngineError`] if the image is unknown, or is corrupt and no other copy was found.
-    fn make_resident(&self, _image: ImageId, _room_bytes: u64) -> Result<(), EngineError> {
-        Ok(())
-    }
+    fn make_resident(&self, image: ImageId, room_bytes: u64) -> Result<(), EngineError>;
 
     /// Copies an image from other nodes into the store, without a name. Fetches only what the store lacks.
     ///
@@ -55,18 +51,14 @@ pub trait Store: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`EngineError`] if the file cannot be read, or the store cannot be written.
-    fn import_volume(&self, _tenant: &Tenant, _file: &File) -> Result<(Digest, DiskSize, u64), EngineError> {
-        Err(no_guests())
-    }
+    fn import_volume(&self, tenant: &Tenant, file: &File) -> Result<(Digest, DiskSize, u64), EngineError>;
 
     /// Returns the versions of volumes that machines and images use.
     ///
     /// # Errors
     /// [`EngineError`] if the store cannot be read.
-    fn used_volumes(&self) -> Result<BTreeSet<ImageKey>, EngineError> {
-        Ok(self.saved().volumes.used(Vec::new())?)
-    }
+    fn used_volumes(&self) -> Result<BTreeSet<ImageKey>, EngineError>;
 
     /// Sets the function that names the other nodes from which an image can be repaired.
-    fn set_holders(&self, _holders: Holders) {}
+    fn set_holders(&self, holders: Holders);
 }

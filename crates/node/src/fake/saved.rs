@@ -1,22 +1,26 @@
 //! The fake engine's images in the real store, and their transfer over the real network. All their extents are equal, so a head
 //! is enough to restore an image.
 
+use std::collections::BTreeSet;
+use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
+use control::state::ImageKey;
 use futures_util::future::select_ok;
 use pages::client::{Client, LinkError};
 use pages::endpoint::Tuning;
 use store::StoredImage;
 use types::extents::{ExtentMap, LayerIndex};
 use types::{
-    Digest, EXTENT_LEN, EXTENT_SIZE, FullName, GuestAddress, HashPage, Head, ImageId, Manifest, MemorySize, RegionHead,
-    RegionKind, Source, Tenant,
+    Digest, DiskSize, EXTENT_LEN, EXTENT_SIZE, FullName, GuestAddress, HashPage, Head, ImageId, Manifest, MemorySize,
+    RegionHead, RegionKind, Source, Tenant,
 };
 use uuid::Uuid;
 use vm::Class;
 
-use super::{FakeEngine, error, unknown_image};
+use super::{FakeEngine, error, no_guests, unknown_image};
+use crate::engine::Holders;
 use crate::engine::named::SavedImages;
 use crate::engine::{EngineError, ErrorKind, ImageFacts, OpenSpec, Store};
 use crate::offer::{Catalogue, Content, Offered};
@@ -126,6 +130,24 @@ impl Store for FakeEngine {
         let (frame, _) = tokio::runtime::Handle::current().block_on(select_ok(requests))?;
         self.create(&spec.tenant, Head::decode(&frame, spec.image).map_err(store::StoreError::from)?)
     }
+
+    fn check_runnable(&self, _head: &Head, _name: &FullName) -> Result<(), EngineError> {
+        Ok(())
+    }
+
+    fn make_resident(&self, _image: ImageId, _room_bytes: u64) -> Result<(), EngineError> {
+        Ok(())
+    }
+
+    fn import_volume(&self, _tenant: &Tenant, _file: &File) -> Result<(Digest, DiskSize, u64), EngineError> {
+        Err(no_guests())
+    }
+
+    fn used_volumes(&self) -> Result<BTreeSet<ImageKey>, EngineError> {
+        Ok(self.saved().volumes.used(Vec::new())?)
+    }
+
+    fn set_holders(&self, _holders: Holders) {}
 }
 
 impl Catalogue for FakeEngine {

@@ -1,7 +1,7 @@
 //! An engine whose guests have one number as their memory. Its images and volumes are in a real store, and reach other hosts
 //! if the source's membership permits it. It checks the invariants of machines, volumes and groups as they start.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::net::UnixStream;
@@ -10,14 +10,15 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use control::state::HandoverStage;
+use control::state::{HandoverStage, ImageKey};
 use node::engine::named::SavedImages;
 use node::engine::{
-    Ended, Engine, EngineError, ErrorKind, ForkOptions, ForkTimes, Forked, Freeze, Guest, Holders, ImageFacts, Images,
-    Machines, OpenSpec, PoolFacts, Residency, Store as NamedImages, Usage,
+    Ended, Engine, EngineError, ErrorKind, ForkOptions, ForkTimes, Forked, Freeze, Guest, Holders, Identify, ImageFacts,
+    Images, Machines, OpenSpec, PageOutCause, PoolFacts, Residency, SpareRequest, Store as NamedImages, Unshared, Usage,
 };
+use node::guest::identity::Identified;
 use node::guest::template::{BuildSpec, Stage};
-use node::guest_network::{Link, Membership, Plug, Rules};
+use node::guest_network::{GuestNetwork, Link, Membership, Plug, Rules};
 use node::volumes::Volume;
 use parking_lot::Mutex;
 use serde_json::json;
@@ -348,6 +349,85 @@ impl Machines for SimulatedEngine {
         *self.exits.lock() = Some(sender);
         receiver
     }
+
+    fn keep_connection(&self, _machine: MachineId, _stream: UnixStream) {}
+
+    fn guest_network(&self) -> Option<&GuestNetwork> {
+        None
+    }
+
+    fn interrupt(&self, machine: MachineId) -> Result<(), EngineError> {
+        self.set_running(machine, false)
+    }
+
+    fn parks(&self) -> bool {
+        false
+    }
+
+    fn fork_later(&self, _sibling: MachineId, _ids: &[MachineId], _limit_bytes: Option<u64>, _identify: Identify) -> bool {
+        false
+    }
+
+    fn parked(&self) -> HashSet<MachineId> {
+        HashSet::new()
+    }
+
+    fn set_room(&self, _bytes: u64) {}
+
+    fn take_spares(&self, _request: &SpareRequest) -> Vec<(MachineId, Identified)> {
+        Vec::new()
+    }
+
+    fn keep_spares(&self, _request: &SpareRequest) {}
+
+    fn shares_code(&self) -> bool {
+        false
+    }
+
+    fn share_code(&self, _image: ImageId) -> bool {
+        false
+    }
+
+    #[cfg(feature = "bench")]
+    fn probe(&self, _machine: MachineId, _commands: &[vm::probe::Command]) -> Result<Vec<node::engine::Probed>, EngineError> {
+        Err(unsupported())
+    }
+
+    fn cpu_time(&self, _machine: MachineId) -> Option<Duration> {
+        None
+    }
+
+    fn page_out(&self, _machine: MachineId, _cause: PageOutCause) -> Result<u64, EngineError> {
+        Ok(0)
+    }
+
+    fn page_out_room_bytes(&self) -> u64 {
+        0
+    }
+
+    fn changed_bytes(&self, _machine: MachineId) -> u64 {
+        0
+    }
+
+    fn written_bytes(&self, _machine: MachineId) -> u64 {
+        0
+    }
+
+    fn mapped_bytes(&self, _machine: MachineId) -> u64 {
+        0
+    }
+
+    fn limit_rates(&self, _machine: MachineId, _limits: api::wire::RateLimits) -> Result<(), EngineError> {
+        Ok(())
+    }
+
+    fn can_limit_cpu(&self) -> bool {
+        false
+    }
+
+    fn flows(&self, _machine: MachineId) -> Result<Vec<vm::Flow>, EngineError> {
+        Ok(Vec::new())
+    }
 }
 
 impl Images for SimulatedEngine {
@@ -397,6 +477,40 @@ impl Images for SimulatedEngine {
     fn forget(&self, image: ImageId) -> Result<(), EngineError> {
         self.images.lock().remove(&image).map(drop).ok_or_else(|| error(ErrorKind::UnknownImage, image))
     }
+
+    fn provisional_digest(&self, _image: ImageId) -> Result<Option<Digest>, EngineError> {
+        Ok(None)
+    }
+
+    fn encode_patch(&self, _image: ImageId, _is_held: &dyn Fn(Digest) -> bool) -> Result<Option<Vec<u8>>, EngineError> {
+        Ok(None)
+    }
+
+    fn open_patch(&self, _tenant: &Tenant, _patch: &[u8]) -> Result<ImageFacts, EngineError> {
+        Err(unsupported())
+    }
+
+    fn arrived(&self, _image: ImageId, _groups: usize) -> Option<Vec<u32>> {
+        None
+    }
+
+    fn release_memory(&self, _bytes: u64, _is_urgent: bool) {}
+
+    fn retain(&self, image: ImageId) -> Result<(), EngineError> {
+        self.forget(image)
+    }
+
+    fn release_retained(&self, _wanted: &HashSet<ImageId>) {}
+
+    fn close(&self, _image: ImageId) {}
+
+    fn take_unshared(&self) -> Vec<Unshared> {
+        Vec::new()
+    }
+
+    fn fill(&self, _image: ImageId) -> Result<(), EngineError> {
+        Ok(())
+    }
 }
 
 impl NamedImages for SimulatedEngine {
@@ -433,6 +547,18 @@ impl NamedImages for SimulatedEngine {
     fn set_holders(&self, holders: Holders) {
         self.repairs.holders.get_or_init(|| holders);
     }
+
+    fn check_runnable(&self, _head: &Head, _name: &FullName) -> Result<(), EngineError> {
+        Ok(())
+    }
+
+    fn make_resident(&self, _image: ImageId, _room_bytes: u64) -> Result<(), EngineError> {
+        Ok(())
+    }
+
+    fn used_volumes(&self) -> Result<BTreeSet<ImageKey>, EngineError> {
+        Ok(self.saved().volumes.used(Vec::new())?)
+    }
 }
 
 impl Engine for SimulatedEngine {
@@ -464,6 +590,10 @@ pub(crate) fn new_image(store: &Arc<Store>, number: u64, nonce: Uuid) -> Result<
     hold.put(digests[0], &extent)?;
     let page = HashPage::new(digests);
     StoredImage::create(hold, &Manifest::new(Head::of_volume(disk_size(), vec![page.digest()]), vec![vec![page]]).unwrap())
+}
+
+fn unsupported() -> EngineError {
+    error(ErrorKind::Host, "the simulation lacks this feature")
 }
 
 fn number_in(image: &dyn Base) -> Result<u64, EngineError> {
