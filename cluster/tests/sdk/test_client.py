@@ -375,6 +375,8 @@ def test_mcp() -> None:
         assert len((await call("kill_network", network=copy["network"]))["members"]) == 2
         client.machine(joiner).set_networks(["agents"], network=True)
         assert "internet access" in (await call("branch_network", fails=True, network="agents"))["message"]
+        assert len((await call("checkpoint_network", network="agents"))["checkpoints"]) == 2
+        assert len((await call("rollback_network", network="agents"))["machines"]) == 2
         for tool in ("pause_network", "resume_network", "move_network", "kill_network"):
             assert len((await call(tool, network="agents"))["members"]) == 2
         await call("remove_network", name="agents")

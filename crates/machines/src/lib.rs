@@ -12,6 +12,7 @@ mod captures;
 pub mod checkpoints;
 pub mod claims;
 mod error;
+mod events;
 pub mod fork;
 pub mod groups;
 pub mod guest;

@@ -52,6 +52,7 @@ use uuid::Uuid;
 use self::watches::Watches;
 use crate::checkpoints::{Checkpoints, checkpoints_of};
 use crate::error::check_own;
+use crate::events::event;
 use crate::fork::{Forks, check_open};
 use crate::locator::{Found, Locator, runs};
 use crate::names::template_name;
@@ -978,18 +979,6 @@ fn view(local: &LocalNode, record: Record, lifecycle: Lifecycle, copies: Vec<Nod
         copies,
         origin_digest,
         is_held,
-    }
-}
-
-pub(crate) fn event(kind: &str, lifecycle: Lifecycle, record: &Record) -> ClusterEvent {
-    let labels = node::registry::visible_labels(&record.terms);
-    ClusterEvent {
-        machine: Some(record.id),
-        lifecycle: Some(lifecycle),
-        parent: record.parent,
-        name: record.name.as_ref().map(ToString::to_string),
-        labels,
-        ..ClusterEvent::new(kind, Some(&record.tenant))
     }
 }
 

@@ -32,9 +32,9 @@ use uuid::Uuid;
 
 use crate::POLL_INTERVAL;
 use crate::error::HistoryError;
+use crate::events::event;
 use crate::history::Histories;
 use crate::locator::Locator;
-use crate::pause::event;
 
 /// Name of the on-disk record with the [`Preserved`] machines.
 pub(crate) const PRESERVED: &str = "paused-at-shutdown";

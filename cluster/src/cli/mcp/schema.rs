@@ -241,6 +241,14 @@ pub(super) enum Tool {
         /// Name of the node; by default any other with room.
         on: Option<String>,
     },
+    /// Saves all machines that a network connects at one instant, so that `rollback_network` can return to it.
+    CheckpointNetwork { network: String, message: Option<String> },
+    /// Returns the machines of a network's checkpoint to it, with their connections to one another.
+    RollbackNetwork {
+        network: String,
+        /// ID of the checkpoint; by default the last one.
+        checkpoint: Option<String>,
+    },
     /// Kills all running and paused machines that a network connects, such as a copy made by `branch_network`.
     KillNetwork { network: String },
 }

@@ -205,6 +205,12 @@ impl Tools<'_> {
             Tool::MoveNetwork { network, on } => {
                 as_json(&context.client.move_network(&network_name(&network)?, &MoveRequest { to: on }).await?)
             }
+            Tool::CheckpointNetwork { network, message } => {
+                as_json(&context.client.checkpoint_network(&network_name(&network)?, &CheckpointRequest { message }).await?)
+            }
+            Tool::RollbackNetwork { network, checkpoint } => {
+                as_json(&context.client.roll_back_network(&network_name(&network)?, &RollbackRequest { checkpoint }).await?)
+            }
             Tool::KillNetwork { network } => as_json(&context.client.kill_network(&network_name(&network)?).await?),
         }
     }

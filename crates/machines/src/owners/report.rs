@@ -23,7 +23,7 @@ use types::{FullName, MachineId, Name};
 use uuid::Uuid;
 
 use super::{Owners, names_of};
-use crate::pause::event;
+use crate::events::event;
 
 const INTERVAL: Duration = Duration::from_millis(200);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
