@@ -252,6 +252,7 @@ test("groups of machines on a network", async () => {
   const checkpoint = await client.checkpointNetwork("grouped");
   assert.deepEqual(await client.rollbackNetwork("grouped", checkpoint), []);
   assert.equal((await member.log()).events.at(-1)?.kind, "rollback");
+  await client.removeCheckpoint(checkpoint.id);
 
   const saved = await client.snapshotNetwork("grouped", "typed-seed");
   assert.deepEqual(await client.networkSnapshots(), [saved]);

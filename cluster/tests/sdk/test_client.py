@@ -375,8 +375,9 @@ def test_mcp() -> None:
         assert len((await call("kill_network", network=copy["network"]))["members"]) == 2
         client.machine(joiner).set_networks(["agents"], network=True)
         assert "internet access" in (await call("branch_network", fails=True, network="agents"))["message"]
-        assert len((await call("checkpoint_network", network="agents"))["checkpoints"]) == 2
-        assert len((await call("rollback_network", network="agents"))["machines"]) == 2
+        checkpoint = await call("checkpoint_network", network="agents")
+        assert len((await call("rollback_network", network="agents"))["machines"]) == len(checkpoint["checkpoints"]) == 2
+        client.remove_checkpoint(checkpoint["id"])
         for tool in ("pause_network", "resume_network", "move_network", "kill_network"):
             assert len((await call(tool, network="agents"))["members"]) == 2
         await call("remove_network", name="agents")

@@ -207,6 +207,9 @@ impl Planner<'_> {
             Some(paused) if paused.image != key => return Ok(Plan::Skip("it has run since the backup")),
             Some(paused) if self.takes_over && machine_record::is_held(&paused.record) => {}
             Some(_) => return Ok(self.copy_if_lost(state, &key, names::paused(id, &key))),
+            None if state.owned.get(&id).and_then(|owned| owned.place.end()).is_some_and(|end| end.certain_since.is_none()) => {
+                return Ok(Plan::SkipMachine(id, "it may still run on a lost node; start or remove that node".to_owned()));
+            }
             None if self.services.locator.find(id, None).await?.is_some() => {
                 return Ok(if self.is_renamed {
                     Plan::SkipMachine(id, KEEPS_ITS_ID.to_owned())

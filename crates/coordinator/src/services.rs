@@ -182,14 +182,8 @@ impl Services {
         let copies = Arc::new(Copies::new(local.clone(), forks.clone()));
         let group_snapshots =
             Arc::new(GroupSnapshots::new(local.clone(), quotas.clone(), templates.clone(), forks.clone(), copies.clone()));
-        let rollbacks = Arc::new(Rollbacks::new(
-            local.clone(),
-            volumes.clone(),
-            locator.clone(),
-            histories.clone(),
-            checkpoints.clone(),
-            forks.clone(),
-        ));
+        let rollbacks =
+            Arc::new(Rollbacks::new(local.clone(), volumes.clone(), locator.clone(), checkpoints.clone(), forks.clone()));
         let groups = Arc::new(Groups::new(
             networks.clone(),
             pauses.clone(),
@@ -227,8 +221,7 @@ impl Services {
         ));
         let machine_backups =
             Arc::new(MachineBackups::new(local.clone(), templates.clone(), histories.clone(), checkpoints.clone()));
-        let history_requests =
-            Arc::new(HistoryRequests::new(local.clone(), moves.clone(), rollbacks.clone(), inspector.clone(), merges.clone()));
+        let history_requests = Arc::new(HistoryRequests::new(local.clone(), moves.clone(), inspector.clone(), merges.clone()));
         let builds = Arc::new(Builds::new(
             local.clone(),
             quotas.clone(),

@@ -25,7 +25,6 @@ use storage::templates::Templates;
 use types::{MachineId, NodeId, Secret, Tenant};
 use uuid::Uuid;
 
-use crate::batch;
 use crate::broadcast::{MovesFrom, broadcast};
 use crate::checkpoints::{Checkpoints, Stored, encode};
 use crate::history::{Histories, history_in};
@@ -190,8 +189,12 @@ impl MachineBackups {
             }
         }
 
-        let stored = self.checkpoints.store(&guards, &ids).await?;
-        batch::complete(stored.into_iter().zip(ids).map(|(stored, id)| self.keep(stored, id))).await
+        // Each entry makes room for one checkpoint, so they must not be concurrent.
+        let mut records = Vec::new();
+        for (stored, id) in self.checkpoints.store(&guards, &ids).await?.into_iter().zip(ids) {
+            records.push(self.keep(stored, id).await?);
+        }
+        Ok(records)
     }
 
     /// Records an image, which would otherwise expire before a slow destination has it. Returns its machine's record.

@@ -216,9 +216,19 @@ impl Checkpoints {
 
         let ids = Vec::from_iter(events.iter().map(|event| event.id));
         let stored = self.store(guards, &ids).await?;
-        let members = guards.iter().zip(&events).zip(stored);
-        let (saved, mut failure) =
-            batch::partition(members.map(|((guard, event), stored)| self.record(guard, event, stored))).await;
+
+        // Each entry makes room for one checkpoint, so they must not be concurrent.
+        let mut saved = Vec::new();
+        let mut failure = None;
+        for ((guard, event), stored) in guards.iter().zip(&events).zip(stored) {
+            match self.record(guard, event, stored).await {
+                Ok(checkpoint) => saved.push(checkpoint),
+                Err(error) => {
+                    failure = Some(error);
+                    break;
+                }
+            }
+        }
 
         if failure.is_none() {
             failure = self.add_events(guards, events).err().map(OperationError::from);

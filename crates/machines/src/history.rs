@@ -44,8 +44,6 @@ pub enum HistoryRequest {
     AddMerge(api::wire::Event, Vec<api::wire::Effect>, Box<node::history::Merged>),
     /// Save a machine for inspection as this state of a merge, which counts towards the limit of this pair of machines.
     SaveMergeState(MachineId, Uuid, MachineId),
-    /// Run machines that are gone on the receiver, each from its checkpoint. They are in the order of their IDs.
-    Restore(Vec<(MachineId, Uuid)>),
     /// Copy the volumes that a machine with these settings writes to, before it is stopped for a move.
     CopyVolumes(Box<api::wire::Terms>),
     /// Wait for room for this machine and keep it, before the machine is stopped for a move. The receiver must read log format 7.

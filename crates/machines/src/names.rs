@@ -100,8 +100,10 @@ impl Names {
     pub async fn check_free(&self, tenant: &Tenant, text: &str) -> Result<(), OperationError> {
         let name = checked(tenant, text)?;
         if self.local.member().is_ok() {
-            return self.owners.check_name(tenant, &name.name, None).await;
+            self.owners.check_name(tenant, &name.name, None).await?;
         }
+
+        // In a cluster, this finds a child whose fork was cancelled before its claim.
         self.live_here(&name).map_or(Ok(()), |holder| Err(name_taken(&name.name, holder)))
     }
 

@@ -11,14 +11,12 @@ use crate::merges::Merges;
 use crate::merges::inspector::Inspector;
 use crate::moves::Moves;
 use crate::networks::Unit;
-use crate::rollbacks::Rollbacks;
 
 /// Dispatches the [`HistoryRequest`]s of other nodes.
 #[derive(derive_new::new)]
 pub struct HistoryRequests {
     local: Arc<LocalNode>,
     moves: Arc<Moves>,
-    rollbacks: Arc<Rollbacks>,
     inspector: Arc<Inspector>,
     merges: Arc<Merges>,
 }
@@ -50,7 +48,6 @@ impl HistoryRequests {
                     this.merges.save_merge_state_here(id, state, pair).await.map(|()| None)
                 }
                 HistoryRequest::Move(id, to) => this.moves.move_with_volumes(&Unit::Machine(id), to, None).await.map(|_| None),
-                HistoryRequest::Restore(targets) => this.rollbacks.return_here(&targets, true).await.map(|_| None),
                 HistoryRequest::CopyVolumes(terms) => this.moves.copy_volumes(&terms).await.map(|()| None),
                 HistoryRequest::ReserveRoom(id, request) => this.moves.reserve_here(id, request).await.map(|()| None),
                 HistoryRequest::Receive(arrival) => this.moves.receive(vec![*arrival]).await.map(|()| None),

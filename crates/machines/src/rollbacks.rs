@@ -19,13 +19,16 @@ use api::wire::{Effect, Event, EventKind, ForkSource, GroupRolledBack, History, 
 use api::{Caller, NetworkName};
 use control::State;
 use control::place::Loads;
+use control::state::Cause;
 use membership::background::run_to_completion;
+use membership::peers::Message;
 use membership::{LocalNode, Membership, OperationError, labels};
 use node::lifecycle::Step;
 use node::registry::Machine;
 use node::service::{Successor, Transition};
 use node::settings::Record;
 use node::{MachineGuard, NodeError, ShortId, history};
+use serde::{Deserialize, Serialize};
 use storage::saved::SavedMachine;
 use storage::volumes::{Revert, Volumes};
 use types::{FullName, MachineId, NodeId};
@@ -38,10 +41,23 @@ use crate::batch;
 use crate::checkpoints::{Checkpoints, Saved, checkpoints_of, find_checkpoint, parts, record_in};
 use crate::claims::claims_of;
 use crate::error::{HistoryError, check_own};
-use crate::fork::{Forks, nodes_for_group};
-use crate::history::{Histories, HistoryRequest};
+use crate::fork::{Forks, check_open, nodes_for_group};
 use crate::locator::Locator;
 use crate::owners::Claim;
+
+/// Asks a node to return machines to checkpoints.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ReturnRequest {
+    /// Each machine with its checkpoint, in the order of the machines' IDs.
+    targets: Vec<(MachineId, Uuid)>,
+    /// Whether none of them may run on that node, so that concurrent restores start them only once.
+    is_restore: bool,
+}
+
+impl Message for ReturnRequest {
+    const PATH: &'static str = "/v1/between/rollbacks";
+    type Response = Vec<RolledBack>;
+}
 
 /// A machine that returns to a checkpoint.
 struct Return {
@@ -100,7 +116,6 @@ pub struct Rollbacks {
     local: Arc<LocalNode>,
     volumes: Arc<Volumes>,
     locator: Arc<Locator>,
-    histories: Arc<Histories>,
     checkpoints: Arc<Checkpoints>,
     forks: Arc<Forks>,
 }
@@ -138,7 +153,7 @@ impl Rollbacks {
     }
 
     /// Returns all machines of a checkpoint of a network's group to it, also those that have ended or are lost. The default is the
-    /// last checkpoint in the group's history. Members that run must run on this node.
+    /// last checkpoint in the group's history.
     ///
     /// # Errors
     /// As [`Self::roll_back`], for all machines together.
@@ -153,13 +168,14 @@ impl Rollbacks {
         let whole = parts.iter().map(|part| part.view.id).min().expect("a checkpoint has a part");
         let targets = Vec::from_iter(parts.iter().map(|part| (part.view.machine, part.view.id)));
 
-        let machines = if targets.iter().any(|(id, _)| self.runs_here(*id)) {
-            let this = Arc::clone(self);
-            run_to_completion(async move { this.return_here(&targets, false).await }).await?
-        } else {
-            let returns = parts.into_iter().map(|part| Return::of_absent(&state, part.view.machine, part));
-            let returns = returns.collect::<Result<_, _>>()?;
-            self.restore(&state, returns).await?
+        let running = targets.iter().find_map(|(id, _)| self.runs_here(*id).then(|| self.local.id()).or(state.node_of(*id)));
+        let machines = match running {
+            Some(node) => self.return_on(node, ReturnRequest { targets, is_restore: false }).await?,
+            None => {
+                let returns = parts.into_iter().map(|part| Return::of_absent(&state, part.view.machine, part));
+                let returns = returns.collect::<Result<Vec<_>, _>>()?;
+                self.restore(&state, &returns).await?
+            }
         };
         Ok(GroupRolledBack { checkpoint: whole, machines })
     }
@@ -179,40 +195,46 @@ impl Rollbacks {
         let newest = checkpoints_of(&state, id).next_back().ok_or(HistoryError::NoCheckpoint(id))?.view.id;
         let target = find_checkpoint(&state, caller, &checkpoint.unwrap_or_else(|| newest.to_string()))?;
         let one = Return::of_absent(&state, id, target)?;
-        Ok(self.restore(&state, vec![one]).await?.remove(0))
+        Ok(self.restore(&state, &[one]).await?.remove(0))
     }
 
     /// Runs machines that are gone, on the node of their networks or on one with room.
-    async fn restore(self: &Arc<Self>, state: &State, returns: Vec<Return>) -> Result<Vec<RolledBack>, OperationError> {
+    async fn restore(self: &Arc<Self>, state: &State, returns: &[Return]) -> Result<Vec<RolledBack>, OperationError> {
         let targets = Vec::from_iter(returns.iter().map(|one| (one.record.id, one.target.view.id)));
         let ids = Vec::from_iter(returns.iter().map(|one| one.record.id));
         let joins = Vec::from_iter(returns.iter().flat_map(|one| one.record.terms.networks.clone()));
         let home = Box::pin(self.forks.networks.home(&returns[0].record.tenant, &joins, &ids)).await?;
 
         // Without a place, the fork on this node reports the cause.
-        let node = home.or_else(|| place_all(state, &returns)).unwrap_or(self.local.id());
-        if node == self.local.id() {
-            let this = Arc::clone(self);
-            return run_to_completion(async move { this.return_here(&targets, true).await }).await;
-        }
-
-        self.histories.send_history_request(node, &HistoryRequest::Restore(targets)).await?;
-        Ok(returns.into_iter().map(|one| one.into_response(state)).collect())
+        let node = home.or_else(|| place_all(state, returns)).unwrap_or(self.local.id());
+        self.return_on(node, ReturnRequest { targets, is_restore: true }).await
     }
 
-    /// Returns machines to checkpoints on this node. `targets` are in the order of their machines. With `is_restore`, none may
-    /// run here, so that concurrent restores start them only once.
-    pub(crate) async fn return_here(
-        &self,
-        targets: &[(MachineId, Uuid)],
-        is_restore: bool,
-    ) -> Result<Vec<RolledBack>, OperationError> {
+    /// Returns machines to checkpoints on a node, which may be this one.
+    async fn return_on(self: &Arc<Self>, node: NodeId, request: ReturnRequest) -> Result<Vec<RolledBack>, OperationError> {
+        if node == self.local.id() {
+            return self.return_for_member(request).await;
+        }
+        Ok(self.local.member()?.call_while_up(node, &request).await?)
+    }
+
+    /// Returns machines to checkpoints on this node, whatever happens to the requester.
+    ///
+    /// # Errors
+    /// As [`Self::roll_back`], for all machines together.
+    pub async fn return_for_member(self: &Arc<Self>, request: ReturnRequest) -> Result<Vec<RolledBack>, OperationError> {
+        let this = Arc::clone(self);
+        run_to_completion(async move { this.return_here(request).await }).await
+    }
+
+    async fn return_here(&self, request: ReturnRequest) -> Result<Vec<RolledBack>, OperationError> {
+        let ReturnRequest { targets, is_restore } = request;
         let member = self.local.member()?;
         let guards = self.local.lock_machines(&Vec::from_iter(targets.iter().map(|(id, _)| *id))).await;
         let state = member.read().await?;
 
         let mut returns = Vec::new();
-        for &(id, checkpoint) in targets {
+        for (id, checkpoint) in targets {
             if is_restore && self.runs_here(id) || SavedMachine::find(self.local.store(), id).is_some() {
                 return Err(HistoryError::NotGone { id, node: member.name().to_string() }.into());
             }
@@ -278,7 +300,7 @@ impl Rollbacks {
         let reverts = batch::complete(returns.iter().map(|one| self.prepare_reverts(state, one))).await?;
 
         // Whatever can wait does so before the machines are stopped.
-        let prepared = successors::prepare(&self.local, &self.forks, &self.checkpoints, returns).await?;
+        let prepared = successors::prepare(&self.local, &self.forks, &self.checkpoints, state, returns).await?;
         let stops = guards.iter().zip(returns).zip(&reverts).map(|((guard, one), reverts)| self.stop(guard, one, reverts));
         batch::complete(stops).await?;
 
@@ -369,6 +391,12 @@ impl Rollbacks {
 fn place_all(state: &State, returns: &[Return]) -> Option<NodeId> {
     if let [one] = returns {
         return one.place(state);
+    }
+
+    // A node that has seen a machine end still has its later effects.
+    let mut ends = returns.iter().filter_map(|one| state.owned.get(&one.record.id)?.place.end());
+    if let Some(end) = ends.find(|end| end.cause == Cause::Exit && check_open(state, end.node).is_ok()) {
+        return Some(end.node);
     }
 
     let images = Vec::from_iter(returns.iter().filter_map(|one| image_of(state, &one.target).ok()));

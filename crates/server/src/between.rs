@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use ::node::NodeError;
 use ::node::events::{Page, Range};
 use ::node::settings::Record;
-use api::wire::{Group, JobHere, LogQuery};
+use api::wire::{Group, JobHere, LogQuery, RolledBack};
 use axum::Json;
 use axum::extract::{Extension, Path, Request, State as Shared};
 use axum::http::StatusCode;
@@ -19,6 +19,7 @@ use machines::backups::StageRequest;
 use machines::groups::CopyRequest;
 use machines::history::HistoryRequest;
 use machines::networks::{NetworkRequest, NetworkUses};
+use machines::rollbacks::ReturnRequest;
 use membership::forward::Forwarded;
 use membership::peers::MachineRequest;
 use storage::bucket::UnusedRequest;
@@ -132,6 +133,14 @@ pub(crate) async fn stage_for_backup(
     JsonBody(request): JsonBody<StageRequest>,
 ) -> Result<Json<Vec<Record>>, ApiError> {
     Ok(Json(app.services().machine_backups.stage_for_member(request).await?))
+}
+
+/// Returns machines to checkpoints.
+pub(crate) async fn roll_back(
+    Shared(app): Shared<App>,
+    JsonBody(request): JsonBody<ReturnRequest>,
+) -> Result<Json<Vec<RolledBack>>, ApiError> {
+    Ok(Json(app.services().rollbacks.return_for_member(request).await?))
 }
 
 /// Reports a tenant's resources on this node.

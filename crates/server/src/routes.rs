@@ -11,6 +11,7 @@ use ::machines::backups::StageRequest;
 use ::machines::groups::CopyRequest;
 use ::machines::history::HistoryRequest;
 use ::machines::networks::NetworkRequest;
+use ::machines::rollbacks::ReturnRequest;
 use ::node::events::Range;
 use ::node::metrics;
 use ::tenants::accounts::Survey;
@@ -193,6 +194,7 @@ fn declare_routes() -> Routes {
     routes.internal(Need::Node, Method::POST, Range::PATH, post(between::events));
     routes.internal(Need::Node, Method::POST, NetworkRequest::PATH, post(between::networks));
     routes.internal(Need::Node, Method::POST, CopyRequest::PATH, post(between::start_copies));
+    routes.internal(Need::Node, Method::POST, ReturnRequest::PATH, post(between::roll_back));
     routes.internal(Need::Node, Method::POST, StageRequest::PATH, post(between::stage_for_backup));
     // This route accepts any HTTP method. Every method requires the rights declared here for POST.
     routes.internal(Need::Node, Method::POST, e2b::FORWARDED_PATH, any(between::gateway));

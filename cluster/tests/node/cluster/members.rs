@@ -9,29 +9,28 @@ fn fork_on(node: &Node, on: &str, label: &str) -> String {
     ids(&node.json(&["fork", "--guest", "probe", "--on", on, "--label", label])["children"]).remove(0)
 }
 
+/// Forks a machine with a name, so that the cluster lists it at once.
+fn fork_listed(node: &Node, on: &str, label: &str) -> String {
+    let name = format!("{}-on-{on}", label.replace('=', "-"));
+    ids(&node.json(&["fork", "--guest", "probe", "--on", on, "--label", label, "--name", &name])["children"]).remove(0)
+}
+
 fn listed(node: &Node, id: &str) -> Value {
     let all = node.json(&["ls", "--all"])["machines"].take();
     all.as_array().unwrap().iter().find(|machine| machine["id"] == id).cloned().unwrap_or_default()
-}
-
-/// Gives the nodes ten times the interval of their reports. Nothing shows a report before its node is lost.
-fn wait_for_report() {
-    std::thread::sleep(std::time::Duration::from_secs(2));
 }
 
 #[test]
 fn machines_of_a_lost_or_restarted_node_end_with_a_reason() {
     let mut cluster = Cluster::with_fakes_suspected_after(2, "lostones", 4, 3);
     let [of_leader, of_restarted, of_stopped] =
-        [0, 2, 3].map(|host| fork_on(cluster.node(host), &format!("node-{host}"), "team=a"));
-    wait_for_report();
+        [0, 2, 3].map(|host| fork_listed(cluster.node(host), &format!("node-{host}"), "team=a"));
     cluster.crash(2);
     cluster.start(2);
     eventually("the restart is noticed", || listed(cluster.node(1), &of_restarted)["ended"]["reason"] == "NODE_LOST");
     eventually("the error says that the node is back", || {
         cluster.node(1).cli(&["show", &of_restarted]).err.contains("the node is up again")
     });
-    wait_for_report();
     cluster.crash(0);
     cluster.signal(3, rustix::process::Signal::STOP);
     let node = cluster.node(1);
@@ -214,19 +213,14 @@ fn usage_outlives_workers_that_stop_or_are_killed() {
     cluster.wait_for_nodes(4, 1);
     let copies = cluster.node(0).path().join("data/usage/copies");
     eventually("the voter has a copy of each worker", || std::fs::read_dir(&copies).is_ok_and(|nodes| nodes.count() == 3));
-    let fork = |cluster: &Cluster, host: usize, label: &str| {
-        let forked = cluster.node(host).json(&["fork", "--guest", "probe", "--label", label]);
-        ids(&forked["children"]).remove(0)
-    };
+    let fork = |cluster: &Cluster, host: usize, label: &str| fork_listed(cluster.node(host), &format!("node-{host}"), label);
     let ended = fork(&cluster, 1, "kind=ended");
     cluster.node(1).json(&["kill", &ended]);
     fork(&cluster, 1, "kind=lost");
-    wait_for_report();
     // A report makes the nodes write their usage before the minute is over.
     cluster.node(0).json(&["usage"]);
     fork(&cluster, 1, "kind=late");
     fork(&cluster, 2, "kind=stopped");
-    wait_for_report();
     cluster.signal(2, rustix::process::Signal::TERM);
     [1, 3].into_iter().for_each(|host| cluster.crash(host));
     eventually("the workers are removed", || cluster.node(0).json(&["cluster", "pool", "ls"])["pools"][0]["workers"] == 0);

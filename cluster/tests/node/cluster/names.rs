@@ -114,7 +114,10 @@ fn silent_node_keeps_only_its_own_names_until_it_is_lost() {
 
     cluster.crash(1);
     let node = cluster.node(0);
-    eventually("the name finds the lost machine", || node.cli(&["logs", "there"]).err.contains(&there));
+    eventually("the name finds the lost machine", || {
+        let said = node.cli(&["logs", "there"]).err;
+        said.contains(&there) && said.contains("was lost")
+    });
     assert_ne!(named(node, "there"), there);
 }
 

@@ -245,16 +245,16 @@ impl Forks {
         Ok(batch::complete(specs.into_iter().map(fork)).await?)
     }
 
-    /// Like [`Self::start_together`], for machines that will take over the IDs of others.
-    pub(crate) async fn start_successors(&self, specs: Vec<ForkSpec>) -> Result<(), OperationError> {
-        let mut room = None;
-        if specs.iter().all(|spec| spec.settings.is_replacement) {
-            let claim = self.claim_of_all(&Vec::from_iter(specs.iter().cloned().map(Arc::new))).await?;
-            let request = RoomRequest { each: Resources { cpu_millis: 0, ..claim }, ..room_for_successor(0) };
-            let taken = || self.local.service().machines().taken();
-            room = Some(Box::pin(self.local.member()?.reserve_or_request(request, taken)).await?);
-        }
-        self.start_together(specs, room, ROOM_TIMEOUT).await.map(drop)
+    /// Waits for room for the machines of a group that will take over the IDs of others.
+    pub(crate) async fn reserve_for_successors(&self, specs: &[ForkSpec]) -> Result<Room, OperationError> {
+        let each = self.claim_of_all(&Vec::from_iter(specs.iter().cloned().map(Arc::new))).await?;
+        let request = match specs.iter().all(|spec| spec.settings.is_replacement) {
+            true => RoomRequest { each: Resources { cpu_millis: 0, ..each }, ..room_for_successor(0) },
+            false => RoomRequest { count: 1, each, priority: Priority::Normal, timeout: ROOM_TIMEOUT },
+        };
+
+        let taken = || self.local.service().machines().taken();
+        Ok(Box::pin(self.local.member()?.reserve_or_request(request, taken)).await?)
     }
 
     /// Returns the resources that the children of these forks need together.

@@ -112,19 +112,19 @@ impl Owners {
     }
 
     async fn report(&self, state: &State, ids: &[MachineId]) -> Result<(), ClusterError> {
-        let mut ends = Vec::new();
-        let mut others = Vec::new();
+        let mut listed = Vec::new();
+        let mut new = Vec::new();
         for id in ids {
             match self.difference(state, *id) {
-                Some(Difference::Unreported(transfer)) if transfer.to == Target::Running => others.push(transfer),
-                Some(Difference::Unreported(transfer)) => ends.push(transfer),
+                Some(Difference::Unreported(transfer)) if transfer.from.is_none() => new.push(transfer),
+                Some(Difference::Unreported(transfer)) => listed.push(transfer),
                 _ => {}
             }
         }
 
-        // A full table refuses new machines, and must not refuse the ends with them.
-        self.commit_batches(ends).await?;
-        self.commit_batches(others).await
+        // A full table refuses new machines, and must not refuse the others with them.
+        self.commit_batches(listed).await?;
+        self.commit_batches(new).await
     }
 
     async fn commit_batches(&self, mut transfers: Vec<Transfer>) -> Result<(), ClusterError> {
@@ -272,6 +272,9 @@ impl Owners {
             return Ok(());
         }
 
+        // It stays stopped if the store fails.
+        self.local.change_unlimited(&guard, Service::stop_vcpus).await??;
+
         let text = format!("saved-{}-{}", ShortId::of(id.as_uuid()), ShortId::of(&Uuid::now_v7()));
         let template = FullName { tenant: machine.tenant.clone(), name: Name::parse(&text).map_err(NodeError::from)? };
         let named = template.clone();
@@ -324,8 +327,10 @@ impl Owners {
         self.commit_batches(transfers).await?;
 
         // The report may already list the machines of the next stop.
-        if !member.capacity.is_closed() {
-            self.local.host().work(|service| StopReport::default().write(service.images().store())).await?;
+        if !member.capacity.is_closed()
+            && let Err(error) = self.local.host().work(|service| StopReport::default().write(service.images().store())).await
+        {
+            tracing::warn!(%error, "cannot remove the list of machines that the last stop has lost");
         }
         Ok(())
     }

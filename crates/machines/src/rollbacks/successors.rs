@@ -11,6 +11,7 @@ use api::wire::{ForkRequest, ForkSource, Terms};
 use control::State;
 use control::catalog::names;
 use control::state::ImageKey;
+use membership::capacity::{ROOM_TIMEOUT, Room};
 use membership::{LocalNode, Membership, OperationError};
 use node::service::ForkSpec;
 use node::settings::Record;
@@ -22,12 +23,12 @@ use super::Return;
 use crate::batch;
 use crate::checkpoints::{Checkpoints, Saved};
 use crate::error::HistoryError;
-use crate::fork::{Forks, LOAD_POLL_INTERVAL, LOAD_TIMEOUT, is_not_loaded, spec_of};
+use crate::fork::{Forks, LOAD_POLL_INTERVAL, LOAD_TIMEOUT, check_open, is_not_loaded, spec_of};
 
 /// The forks of the successors.
 pub(super) enum Prepared {
     Single(Box<ForkRequest>),
-    Group(Vec<ForkSpec>),
+    Group(Vec<ForkSpec>, Room),
 }
 
 /// Running successors, in the order of their machines.
@@ -62,31 +63,35 @@ pub(super) async fn prepare(
     local: &LocalNode,
     forks: &Forks,
     checkpoints: &Checkpoints,
+    state: &State,
     returns: &[Return],
 ) -> Result<Prepared, OperationError> {
-    let live = Vec::from_iter(returns.iter().filter_map(Return::live));
-    if !live.is_empty() {
-        forks.make_room_for_successor(live.iter().map(|machine| machine.claim_bytes).sum()).await?;
-    }
-
     if let [one] = returns {
+        if let Some(machine) = one.live() {
+            forks.make_room_for_successor(machine.claim_bytes).await?;
+        }
+
         let request = replacement_of(&one.record, ForkSource::Template(one.target.view.template.clone()));
-        let request = ForkRequest { on: Some(local.id().to_string()), is_replacement: !live.is_empty(), ..request };
+        let request = ForkRequest { on: Some(local.id().to_string()), is_replacement: one.live().is_some(), ..request };
         return Ok(Prepared::Single(Box::new(request)));
     }
+    check_open(state, local.id())?;
 
     // A group may have both a network and its copy, so each needs another suffix.
     let joins = returns.iter().flat_map(|one| &one.record.terms.networks);
     let networks = BTreeMap::from_iter(joins.map(|join| (join.name.clone(), of_copy(&join.name, &new_suffix()))));
     let specs = returns.iter().map(|one| spec_in_copy(local, forks, checkpoints, one, &networks));
-    Ok(Prepared::Group(batch::complete(specs).await?))
+    let specs = batch::complete(specs).await?;
+
+    let room = forks.reserve_for_successors(&specs).await?;
+    Ok(Prepared::Group(specs, room))
 }
 
 impl Prepared {
     /// Starts all successors, or none.
     pub(super) async fn start(self, local: &LocalNode, forks: &Arc<Forks>) -> Result<Successors, OperationError> {
-        let specs = match self {
-            Self::Group(specs) => specs,
+        let (specs, room) = match self {
+            Self::Group(specs, room) => (specs, room),
             Self::Single(request) => {
                 let child = forks.fork(&local.caller(), *request).await?.children.first().ok_or(NodeError::Panicked)?.id;
                 return Ok(Successors { ids: vec![child], _guards: Vec::new() });
@@ -95,7 +100,7 @@ impl Prepared {
 
         let mut ids = Vec::from_iter(specs.iter().flat_map(|spec| spec.settings.ids.clone()));
         let guards = local.lock_machines(&ids).await;
-        if let Err(error) = forks.start_successors(specs).await {
+        if let Err(error) = forks.start_together(specs, Some(room), ROOM_TIMEOUT).await {
             ids.retain(|id| local.machine(*id).is_ok());
             forks.kill_children(ids, "not all machines of a group's checkpoint have started").await;
             return Err(error);

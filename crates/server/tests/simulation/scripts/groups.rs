@@ -175,10 +175,18 @@ async fn roll_back_together(process: &Process, ids: &[MachineId; 3]) -> Outcome 
     roll_back(json!({ "checkpoint": checkpoint.checkpoints[2].id })).await?;
     expect_memories(saved)?;
 
-    write(world, ids[2]).await?;
+    // Only `back` still has a member, so the request is not forwarded by its network.
     let home = home_of(world, ids)?;
-    process.post::<Group>("/v1/networks/front/kill", json!({})).await?;
+    process.kill(ids[0]).await?;
+    process.kill(ids[1]).await?;
+    let elsewhere = world.process(other_host(world, home));
+    elsewhere.run(|other| async move { other.post::<GroupRolledBack>("/v1/networks/front/rollback", json!({})).await }).await?;
+    expect_memories(saved)?;
+
+    write(world, ids[2]).await?;
     commit(world, Command::Cordon { node: world.process(home).node, is_cordoned: true }).await?;
+    expect_refusal(roll_back(json!({})).await, "REFUSED")?;
+    process.post::<Group>("/v1/networks/front/kill", json!({})).await?;
     roll_back(json!({})).await?;
     commit(world, Command::Cordon { node: world.process(home).node, is_cordoned: false }).await?;
     expect_memories(saved)?;
