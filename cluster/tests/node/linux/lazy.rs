@@ -368,7 +368,9 @@ fn real_later_branches_of_one_machine_take_only_what_has_changed_since() {
 #[test]
 fn real_corrupt_disk_extent_ends_its_reader_and_an_import_repairs_the_template() {
     const TEMPLATE: &str = "filled";
-    const FILL_DISK: &str = "yes 0123456789abcde | head -c 512k >/data && sync && echo 3 >/proc/sys/vm/drop_caches";
+    // The writes bypass the page cache, whose freed pages could make up an equal extent of RAM.
+    const FILL_DISK: &str = "printf '0123456789abcde\\n%.0s' $(seq 256) >/block && for block in $(seq 0 63); do \
+        dd if=/block of=/data bs=4k seek=$block oflag=direct conv=notrunc || exit; done && sync";
     const READ_DISK: &str = "echo 3 >/proc/sys/vm/drop_caches && dd if=/dev/vda of=/dev/null bs=1M";
     let node = node(&[]);
     // Every block of this file is the same, so each extent that it fills has a known digest.
