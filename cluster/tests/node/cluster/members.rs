@@ -9,10 +9,9 @@ fn fork_on(node: &Node, on: &str, label: &str) -> String {
     ids(&node.json(&["fork", "--guest", "probe", "--on", on, "--label", label])["children"]).remove(0)
 }
 
-/// Forks a machine with a name, so that the cluster lists it at once.
-fn fork_listed(node: &Node, on: &str, label: &str) -> String {
-    let name = format!("{}-on-{on}", label.replace('=', "-"));
-    ids(&node.json(&["fork", "--guest", "probe", "--on", on, "--label", label, "--name", &name])["children"]).remove(0)
+/// Forks a machine on this node. It has a name, so that the cluster lists it at once.
+fn fork_listed(node: &Node, name: &str, label: &str) -> String {
+    ids(&node.json(&["fork", "--guest", "probe", "--name", name, "--label", label])["children"]).remove(0)
 }
 
 fn listed(node: &Node, id: &str) -> Value {
@@ -24,7 +23,7 @@ fn listed(node: &Node, id: &str) -> Value {
 fn machines_of_a_lost_or_restarted_node_end_with_a_reason() {
     let mut cluster = Cluster::with_fakes_suspected_after(2, "lostones", 4, 3);
     let [of_leader, of_restarted, of_stopped] =
-        [0, 2, 3].map(|host| fork_listed(cluster.node(host), &format!("node-{host}"), "team=a"));
+        [0, 2, 3].map(|host| fork_listed(cluster.node(host), &format!("on-{host}"), "team=a"));
     cluster.crash(2);
     cluster.start(2);
     eventually("the restart is noticed", || listed(cluster.node(1), &of_restarted)["ended"]["reason"] == "NODE_LOST");
@@ -213,7 +212,7 @@ fn usage_outlives_workers_that_stop_or_are_killed() {
     cluster.wait_for_nodes(4, 1);
     let copies = cluster.node(0).path().join("data/usage/copies");
     eventually("the voter has a copy of each worker", || std::fs::read_dir(&copies).is_ok_and(|nodes| nodes.count() == 3));
-    let fork = |cluster: &Cluster, host: usize, label: &str| fork_listed(cluster.node(host), &format!("node-{host}"), label);
+    let fork = |cluster: &Cluster, host: usize, label: &str| fork_listed(cluster.node(host), &label.replace('=', "-"), label);
     let ended = fork(&cluster, 1, "kind=ended");
     cluster.node(1).json(&["kill", &ended]);
     fork(&cluster, 1, "kind=lost");
