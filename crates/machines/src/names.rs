@@ -9,6 +9,7 @@ use api::rules::{BACKUP_MESSAGE, NAME_LABEL, is_machine_name, machine_name};
 use api::{Caller, ErrorCode};
 use control::State;
 use control::catalog::Kind;
+use control::state::Checkpoint;
 use membership::{LocalNode, OperationError};
 use node::NodeError;
 use parking_lot::Mutex;
@@ -68,7 +69,10 @@ impl Names {
         }
 
         let live = listed_in(&state).or_else(|| self.live_here(&name));
-        let ended = || state.owned.last_ended(&name.tenant, &name.name).or_else(|| self.ended_here(&name));
+        let ended = || {
+            let last = state.owned.last_ended(&name.tenant, &name.name).or_else(|| self.ended_here(&name))?;
+            Some(unlisted_namesake(&state, &name, last).unwrap_or(last))
+        };
         Ok(live.or_else(ended).or_else(|| restored_named(&state, &name)).ok_or_else(unknown)?.to_string())
     }
 
@@ -135,13 +139,25 @@ fn checked(tenant: &Tenant, text: &str) -> Result<FullName, OperationError> {
 /// Returns the machine of this name that was running at the newest restored backup, or whose resume a crash has interrupted.
 /// Only its checkpoint is in the cluster.
 fn restored_named(state: &State, name: &FullName) -> Option<MachineId> {
-    let label = format!("\"{NAME_LABEL}\":\"{}\"", name.name);
-    let mut own = state.histories.checkpoints.values().filter(|checkpoint| checkpoint.tenant == name.tenant);
-    let newest = own.rfind(|checkpoint| {
+    let newest = checkpoints_named(state, name).rfind(|checkpoint| {
         let encoded = checkpoint.history.expose();
-        encoded.contains(&label) && (encoded.contains(BACKUP_MESSAGE) || encoded.contains(INTERRUPTED_MESSAGE))
+        encoded.contains(BACKUP_MESSAGE) || encoded.contains(INTERRUPTED_MESSAGE)
     });
     newest?.machine
+}
+
+/// Returns a machine of this name that is younger than `ended`, and is known only by its checkpoints, because it was killed
+/// while it was paused.
+fn unlisted_namesake(state: &State, name: &FullName, ended: MachineId) -> Option<MachineId> {
+    let machines = checkpoints_named(state, name).filter_map(|checkpoint| checkpoint.machine);
+    machines.filter(|id| *id > ended && !state.owned.contains_key(id)).max()
+}
+
+/// Returns the checkpoints of the machines that had this name, oldest first.
+fn checkpoints_named<'a>(state: &'a State, name: &'a FullName) -> impl DoubleEndedIterator<Item = &'a Arc<Checkpoint>> {
+    let label = format!("\"{NAME_LABEL}\":\"{}\"", name.name);
+    let own = state.histories.checkpoints.values().filter(|checkpoint| checkpoint.tenant == name.tenant);
+    own.filter(move |checkpoint| checkpoint.history.expose().contains(&label))
 }
 
 /// Returns the name that a user has given to the template with this digest.

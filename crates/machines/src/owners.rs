@@ -39,7 +39,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for that node's response.
 const ASK_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// What machines are claimed with.
+/// The target, tenant, name and networks of a claim.
 #[derive(Clone, Copy)]
 pub(crate) struct Claim<'a> {
     pub(crate) to: Target,

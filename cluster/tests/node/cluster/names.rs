@@ -84,6 +84,21 @@ fn name_follows_its_machine_through_every_operation() {
 }
 
 #[test]
+fn rollback_finds_the_last_machine_of_a_name_that_was_killed_while_paused() {
+    let cluster = Cluster::new("paused-name", 1, 1);
+    let node = cluster.node(0);
+    named(node, "web");
+    node.json(&["checkpoint", "web"]);
+    node.json(&["kill", "web"]);
+
+    let newer = named(node, "web");
+    for command in ["checkpoint", "pause", "kill"] {
+        node.json(&[command, "web"]);
+    }
+    assert_eq!(node.json(&["rollback", "web"])["id"], *newer);
+}
+
+#[test]
 fn only_one_of_concurrent_forks_gets_a_name() {
     let cluster = Cluster::with_fakes("same-name", 3, 3);
     for round in 0..5 {

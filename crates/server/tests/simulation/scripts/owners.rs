@@ -1,4 +1,4 @@
-//! What the log's list of machines gives to users while nodes are silent, restart or come back.
+//! Names, networks and listings while nodes are silent, restart or come back.
 
 use std::sync::Arc;
 use std::time::Duration;
