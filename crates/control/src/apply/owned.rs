@@ -20,7 +20,7 @@ const ENDED_MAX: usize = 10_000;
 /// Limit on the size of the table, which every node keeps in memory. Ended machines give way from half of it.
 const BYTES_MAX: usize = 256 << 20;
 
-/// What a machine keeps wherever it is.
+/// The fields of a row that do not depend on its place.
 struct Facts {
     tenant: Tenant,
     name: Option<Name>,

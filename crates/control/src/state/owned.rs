@@ -26,7 +26,7 @@ pub struct Owned {
     pub name: Option<Name>,
     /// Its private networks, including those that it is about to join.
     pub networks: BTreeSet<String>,
-    /// Where it is.
+    /// Its node, or its pause or end.
     pub place: Place,
     /// The epoch of the last change. A [`Transfer`] must name it.
     pub epoch: Epoch,
@@ -34,7 +34,7 @@ pub struct Owned {
     pub description: Option<Description>,
 }
 
-/// What lists show of a machine while its node cannot be asked.
+/// The description of a machine for listings, while its node cannot be asked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Description {
     /// The machine, encoded for nodes.
@@ -43,7 +43,7 @@ pub struct Description {
     pub at: Tick,
 }
 
-/// Where a machine is.
+/// The place of a listed machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Place {
     /// Only this node may run it.
@@ -68,13 +68,13 @@ pub struct End {
     pub node: NodeId,
     /// Time at which the end was first recorded.
     pub at: Tick,
-    /// How the cluster has learned of it.
+    /// The event that has recorded the end.
     pub cause: Cause,
     /// Time at which the node has confirmed the end, or has left the cluster. Until then, the machine may run behind a partition.
     pub certain_since: Option<Tick>,
 }
 
-/// How the cluster has learned of a machine's end.
+/// The event that has recorded a machine's end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Cause {
     /// Its node has seen it end, and the description has the reason.
@@ -94,7 +94,7 @@ pub struct Transfer {
     pub machine: MachineId,
     /// The machine's epoch as the node knows it; `None` if the log does not list the machine.
     pub from: Option<Epoch>,
-    /// Where it is from now on.
+    /// Its new place.
     pub to: Target,
     /// Its tenant.
     pub tenant: Tenant,
