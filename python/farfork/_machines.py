@@ -48,6 +48,8 @@ class Terms(TypedDict, total=False):
     is `NAME:/PATH`, `NAME:/PATH:ro` or `NAME:/PATH:cow`. `wait` is the time in seconds to wait for room, if a quota is reached
     or the cluster is full. `name` needs a single machine, and `env` applies to all programs that are started later.
 
+    With `survive=False`, the machines are not saved to a standby, and end with their node.
+
     `join` names private networks, and `aliases` are further DNS names of the machines on all of them. A branch cannot join.
 
     `command` runs in each machine as `user`, by default that of `run`, for at most `timeout` seconds (default: 60). Its
@@ -63,6 +65,7 @@ class Terms(TypedDict, total=False):
     labels: Mapping[str, str]
     lifetime: float
     at_end: Literal["kill", "pause"]
+    survive: bool
     memory_limit: int
     cpu_limit: float
     disk_rate: int
@@ -111,6 +114,8 @@ def fields_of(given: Terms) -> dict[str, object]:
     }
     if limits := rate_limits_of(given.get("cpu_limit"), given.get("disk_rate"), given.get("network_rate")):
         terms["rate_limits"] = limits
+    if "survive" in given:
+        terms["survive"] = given["survive"]
     if "volumes" in given:
         terms["volumes"] = mounts_of(given["volumes"])
 

@@ -40,6 +40,8 @@ export interface Terms extends Resources, Cancellable {
   labels?: Record<string, string>;
   lifetimeMs?: number;
   atEnd?: Schemas["AtEnd"];
+  /** With `false`, the machines are not saved to a standby, and end with their node. */
+  survive?: boolean;
   publish?: string[];
   /** Time to wait for room, if a quota is reached or the cluster is full. */
   waitMs?: number;
@@ -71,9 +73,9 @@ export function resourceFields({ network, allow, deny, volumes, cpuLimit, diskRa
 }
 
 export function forkFields(given: Terms & JoinOptions): Schemas["BranchRequest"] {
-  const { name, env, on, network, labels, publish } = given;
+  const { name, env, on, network, labels, publish, survive } = given;
   const networks = joinsOf(given);
-  const terms = { labels, publish, networks, lifetime_ms: given.lifetimeMs, at_end: given.atEnd, ...resourceFields(given, networks.length > 0) };
+  const terms = { labels, publish, networks, survive, lifetime_ms: given.lifetimeMs, at_end: given.atEnd, ...resourceFields(given, networks.length > 0) };
   return { name, env, exec: firstCommand(given), on, network, terms, limit_bytes: given.memoryLimitBytes, wait_ms: given.waitMs };
 }
 

@@ -27,7 +27,10 @@ impl Gaps {
             gaps.add(format!("node {} is lost; its machines count as ended, but may still run", nodes.get(Some(*node))));
         }
         for id in &answer.saved {
-            gaps.add(format!("machine {} was saved in a stop; it resumes once its node reaches a quorum", short(id.as_uuid())));
+            gaps.add(format!(
+                "machine {} was saved before its node stopped or was lost; it resumes by itself",
+                short(id.as_uuid())
+            ));
         }
         gaps
     }

@@ -158,6 +158,7 @@ fn log_text(HistoryAnswer { events, checkpoints, effects, claims, .. }: &History
             EventKind::Fork => message.map_or_else(|| format!("of image {source:.12}"), |name| format!("of {name}")),
             EventKind::Rollback => format!("to {source}"),
             EventKind::Move => format!("from {source}"),
+            EventKind::Recover => format!("to its state of {}, after the loss of {source}", message.unwrap_or_default()),
             EventKind::Branch | EventKind::Merge => format!("of {source}"),
             EventKind::Adopt => match message {
                 Some(template) => format!("of {source}; the replaced state is the template {template}"),

@@ -37,6 +37,10 @@ pub struct TermsArguments {
     /// Action when a child's lifetime expires
     #[arg(long, value_enum, default_value_t)]
     at_end: AtEnd,
+    /// Save each child to a standby once it has a name or has run for 30 s, so that it survives the loss of its node [default: on,
+    /// or as the parent of a branch]
+    #[arg(long, value_name = "on|off", value_parser = on_or_off)]
+    survive: Option<bool>,
     /// Allow children to reach this address, range or host name, even if it is denied. Without --deny, everything else is
     /// denied. May be repeated
     #[arg(long, value_name = "RANGE|NAME", requires = CONNECTED, value_delimiter = ',')]
@@ -62,7 +66,7 @@ impl TermsArguments {
     }
 
     pub(super) fn into_terms(self) -> Terms {
-        let Self { label, lifetime, at_end, allow, deny, publish, volume, rates, .. } = self;
+        let Self { label, lifetime, at_end, survive, allow, deny, publish, volume, rates, .. } = self;
         Terms {
             labels: label.into_iter().collect(),
             lifetime_ms: lifetime.map(milliseconds),
@@ -72,6 +76,7 @@ impl TermsArguments {
             rate_limits: rates.limits(),
             volumes: volume,
             networks: Vec::new(),
+            survive,
         }
     }
 }
@@ -83,6 +88,14 @@ pub(super) fn joins(networks: &[String], aliases: &[String]) -> Vec<NetworkJoin>
 
 pub(super) fn secrets(variables: &[(String, String)]) -> BTreeMap<String, Secret> {
     variables.iter().map(|(name, value)| (name.clone(), value.clone().into())).collect()
+}
+
+fn on_or_off(text: &str) -> Result<bool, String> {
+    match text {
+        "on" => Ok(true),
+        "off" => Ok(false),
+        _ => Err("write `on` or `off`".to_owned()),
+    }
 }
 
 fn label(text: &str) -> Result<(String, String), String> {

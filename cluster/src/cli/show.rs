@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
+use types::NodeId;
 
 use super::error::CliError;
 use super::lifetime::expiry;
@@ -13,7 +14,7 @@ use super::progress::stage_cell;
 use super::{Context, size};
 use api::ErrorCode;
 use api::client::{ClientError, Found};
-use api::wire::{Image, Lifecycle, MachineAnswer, NetworkJoin, PausedMachine, Residency, Source};
+use api::wire::{Image, Lifecycle, MachineAnswer, NetworkJoin, PausedMachine, Protection, Residency, Source};
 
 /// Show a machine with its resource usage and console output, or an image
 #[derive(Debug, Args)]
@@ -41,7 +42,8 @@ pub(crate) async fn run(arguments: &Arguments, context: &Context) -> Result<Exit
     match context.client.find(&arguments.id).await {
         Ok(Found::Machine(answer)) => {
             let node = answer.value.machine.node;
-            let nodes = NodeNames::resolve(context, node.into_iter().map(Some)).await;
+            let standby = answer.value.protection.as_ref().and_then(|protection| protection.standby);
+            let nodes = NodeNames::resolve(context, node.into_iter().chain(node.and(standby)).map(Some)).await;
             context.output.answer(&answer.raw, || machine(&answer.value, &nodes))?;
         }
         Ok(Found::Image(answer)) => context.output.answer(&answer.raw, || image(&answer.value))?,
@@ -96,6 +98,21 @@ fn paused(machine: &PausedMachine, nodes: &NodeNames) -> String {
     lines.text
 }
 
+/// Describes the protection of a machine that runs on `node`.
+fn protection(protection: &Protection, node: Option<NodeId>, nodes: &NodeNames) -> String {
+    let place = match protection.standby {
+        Some(standby) if node.is_some_and(|node| node != standby) => nodes.get(Some(standby)).to_string(),
+        _ => "its own node's disk".to_owned(),
+    };
+    let age = protection.saved_unix_ms.map(|saved| format!(" {} ago", size::age(saved, identity::clock::wall())));
+
+    let state = match &protection.reason {
+        Some(reason) => format!("no: {reason}"),
+        None => format!("yes, saved to {place}{}", age.unwrap_or_default()),
+    };
+    if protection.is_suspended { format!("{state}; suspended until its node reaches that standby or a quorum") } else { state }
+}
+
 fn machine(answer: &MachineAnswer, nodes: &NodeNames) -> String {
     let machine = &answer.machine;
     let mut lines = Lines::default();
@@ -112,6 +129,7 @@ fn machine(answer: &MachineAnswer, nodes: &NodeNames) -> String {
         (Some(ended), Lifecycle::Ended) => lines.add("ended", format!("{}: {}", ended.reason, ended.detail)),
         (_, lifecycle) => lines.add("state", lifecycle),
     }
+    lines.add_some("protected", answer.protection.as_ref().map(|of| protection(of, machine.node, nodes)));
     lines.add_some("processor", answer.cpu.as_ref());
     lines.add("age", size::age(machine.created_unix_ms, identity::clock::wall()));
     if machine.ends_unix_ms.is_some() {

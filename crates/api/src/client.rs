@@ -46,6 +46,9 @@ pub use routes::NodeChange;
 
 /// Value of the HTTP `Upgrade` header that turns a connection into a stream to a guest's agent.
 pub const AGENT_PROTOCOL: &str = "farfork-agent/1";
+/// The errno (`ENOTRECOVERABLE`) with which a node replaces an agent's reply on that stream, if it cannot save the change that the
+/// reply acknowledges. It stands for [`ErrorCode::OutcomeUnknown`].
+pub const UNSAVED_ERRNO: i32 = 131;
 /// Timeout for connecting to one node before the next is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between TCP keepalive probes on an idle connection.

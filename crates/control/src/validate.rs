@@ -116,13 +116,19 @@ fn validate_owners(state: &State) -> Result<(), String> {
         if (machine.place == Place::Paused) != state.paused.contains_key(id) {
             return Err(format!("the owned and the paused machines disagree about machine {id}"));
         }
-        if machine.place.owner().is_some_and(|owner| !state.nodes.contains_key(&owner)) {
+        if machine.place.owner().is_some_and(|owner| !state.nodes.contains_key(&owner)) && !state.is_orphaned(*id) {
             return Err(format!("machine {id} belongs to a node that is no member"));
         }
 
         let live_name = machine.name.as_ref().filter(|_| machine.place.end().is_none());
         if live_name.is_some_and(|name| state.owned.named(&machine.tenant, name) != Some(*id)) {
             return Err(format!("machine {id} shares its name with another"));
+        }
+    }
+
+    for id in state.protections.keys().take(MACHINES_MAX) {
+        if state.owned.get(id).is_none_or(|machine| machine.place.end().is_some()) {
+            return Err(format!("machine {id} has a standby, but has ended or is not listed"));
         }
     }
     Ok(())

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catalog::{Deletion, Error, Executor, LocalFile, Log, Peers, Reply, Storage};
-use control::catalog::{File, Kind, NamedImage};
+use control::catalog::{File, Kind, NamedImage, names};
 use control::state::OutputGroup;
 use control::{Command, CommandResponse, State};
 use jobs::outputs::{self, blocking};
@@ -14,6 +14,7 @@ use membership::{ClusterError, Membership, OperationError};
 use node::{Host, NodeError, Service};
 use storage::files::{ConfirmRequest, fetch_image};
 use storage::saved::{ResumedMachine, SavedMachine};
+use storage::standby::StandbySaves;
 use types::{Digest, FullName, NodeId};
 
 /// Timeout for another node to read its whole copy.
@@ -25,6 +26,7 @@ struct ThisNode {
     member: Arc<Membership>,
     outputs: Arc<outputs::Store>,
     reader: OutputReader,
+    saves: Arc<StandbySaves>,
 }
 
 /// The executor's view of its node.
@@ -40,6 +42,7 @@ pub(crate) fn executor(
     host: &Arc<Host>,
     member: &Arc<Membership>,
     outputs: &Arc<outputs::Store>,
+    saves: &Arc<StandbySaves>,
     wrap: impl FnOnce(Interfaces) -> Interfaces,
 ) -> Arc<Executor> {
     let node = Arc::new(ThisNode {
@@ -47,6 +50,7 @@ pub(crate) fn executor(
         member: Arc::clone(member),
         outputs: Arc::clone(outputs),
         reader: OutputReader::new(Arc::clone(outputs), Arc::clone(member)),
+        saves: Arc::clone(saves),
     });
     let Interfaces { log, storage, peers } = wrap(Interfaces { log: node.clone(), storage: node.clone(), peers: node });
     let executor = Executor::new(member.authority_digest(), member.node(), member.timing, log, storage, peers);
@@ -126,6 +130,8 @@ impl Log for ThisNode {
 impl Storage for ThisNode {
     fn files(&self) -> Reply<'_, Vec<LocalFile>> {
         let outputs = Arc::clone(&self.outputs);
+        let saves = Arc::clone(&self.saves);
+        let state = self.stale();
         self.work(move |service| {
             let store = service.images().store();
             let image = |store::Entry { name, digest, origin, stamp, .. }| LocalFile {
@@ -146,6 +152,13 @@ impl Storage for ThisNode {
             // The image of a saved machine is not the catalog's until the log lists it. That of a resumed one outlasts its entry.
             let mut entries = service.images().entries()?;
             entries.retain(|entry| !SavedMachine::owns(store, &entry.name) && !ResumedMachine::owns(store, &entry.name));
+
+            // Neither is that of a standby's save, which becomes a paused machine's in a recovery.
+            let is_paused = |name: &FullName| {
+                let paused = names::paused_machine(&name.name).and_then(|id| Some((id, state.paused.get(&id)?)));
+                paused.is_some_and(|(id, paused)| names::paused(id, &paused.image) == *name)
+            };
+            entries.retain(|entry| !saves.owns(&entry.name) || is_paused(&entry.name));
             Ok(entries.into_iter().map(image).chain(outputs.jobs().into_iter().map(job)).collect())
         })
     }
@@ -214,6 +227,7 @@ impl Storage for ThisNode {
     fn delete(&self, file: File, digest: Option<Digest>, reason: Deletion) -> Reply<'_, ()> {
         let name = match file {
             File::Outputs(job) => return self.on_outputs(move |outputs| outputs.remove_job(job)),
+            File::Image(name) if self.saves.owns(&name) => return Box::pin(std::future::ready(Ok(()))),
             File::Image(name) => name,
         };
         self.work(move |service| {

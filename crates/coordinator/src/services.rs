@@ -24,10 +24,12 @@ use machines::networks::Networks;
 use machines::owners::Owners;
 use machines::pause::Pauses;
 use machines::programs::Programs;
+use machines::recoveries::Recoveries;
 use machines::requests::HistoryRequests;
 use machines::rollbacks::Rollbacks;
 use machines::saves::Saves;
 use machines::shutdown::Shutdown;
+use machines::survival::{Protector, Standby};
 use membership::LocalNode;
 use node::{Host, Service};
 use storage::bases::Bases;
@@ -37,6 +39,7 @@ use storage::images::Images;
 use storage::import::Importer;
 use storage::paused::PausedImages;
 use storage::registries::Registries;
+use storage::standby::StandbySaves;
 use storage::store::StoreAdmin;
 use storage::tags::Tags;
 use storage::templates::Templates;
@@ -85,6 +88,10 @@ pub struct Services {
     pub store: Arc<StoreAdmin>,
     pub volumes: Arc<Volumes>,
     pub(crate) owners: Arc<Owners>,
+    pub(crate) standby_saves: Arc<StandbySaves>,
+    pub standby: Arc<Standby>,
+    pub protector: Arc<Protector>,
+    pub(crate) recoveries: Arc<Recoveries>,
     pub locator: Arc<Locator>,
     pub programs: Arc<Programs>,
     pub checkpoints: Arc<Checkpoints>,
@@ -143,13 +150,16 @@ impl Services {
         let bases = Arc::new(Bases::new(local.clone(), templates.clone()));
         let store = Arc::new(StoreAdmin::new(local.clone(), files.clone(), bucket.clone(), bases.clone(), images.clone()));
         let owners = Arc::new(Owners::new(local.clone(), templates.clone()));
-        let locator = Locator::new(&local, &owners);
+        let networks = Networks::new(&local, &owners);
+        let standby_saves = StandbySaves::open(&local);
+        let standby = Arc::new(Standby::new(local.clone(), files.clone(), standby_saves.clone()));
+        let protector = Protector::new(&local, &owners, &networks, &standby);
+        let locator = Locator::new(&local, &owners, &protector);
         let programs = Arc::new(Programs::new(local.clone(), locator.clone()));
         let histories = Arc::new(Histories::new(local.clone(), locator.clone()));
         let checkpoints =
             Arc::new(Checkpoints::new(local.clone(), quotas.clone(), templates.clone(), volumes.clone(), histories.clone()));
         let claims = Arc::new(EffectClaims::new(local.clone(), histories.clone()));
-        let networks = Networks::new(&local, &owners);
         let forks = Arc::new(Forks::new(
             local.clone(),
             quotas.clone(),
@@ -243,7 +253,8 @@ impl Services {
             locator.clone(),
             histories.clone(),
         ));
-        let shutdown = Shutdown::new(&local, &pauses, &moves, &saves, &checkpoints, {
+        let recoveries = Arc::new(Recoveries::new(local.clone(), standby.clone(), pauses.clone()));
+        let shutdown = Shutdown::new(&local, &pauses, &moves, &saves, &checkpoints, &recoveries, {
             let jobs = Arc::clone(&jobs);
             move |state| jobs.runner().is_ok_and(|runner| runner.has_unrecorded_outputs(state))
         });
@@ -277,6 +288,10 @@ impl Services {
             store,
             volumes,
             owners,
+            standby_saves,
+            standby,
+            protector,
+            recoveries,
             locator,
             programs,
             checkpoints,
@@ -319,6 +334,7 @@ impl Services {
     /// Kills all machines and stops the engine. Blocks until that is done.
     pub fn stop_engine(&self) {
         self.owners.close();
+        self.protector.close();
         self.local.service().stop();
         self.metering.flush_usage();
     }

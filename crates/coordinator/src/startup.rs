@@ -14,6 +14,7 @@ use machines::locator::Locator;
 use machines::moves::Moves;
 use machines::owners::Owners;
 use machines::pause::Pauses;
+use machines::recoveries::Recoveries;
 use machines::shutdown::Shutdown;
 use membership::background::supervise;
 use membership::files::{Member, MemberFilesError};
@@ -84,6 +85,14 @@ impl Services {
         })
     }
 
+    /// Outside a cluster, resumes the node's machines and starts the background tasks. Call this before requests are served.
+    pub async fn start_standalone(&self) {
+        if self.local.member().is_err() {
+            self.shutdown.resume_standalone().await;
+            self.protector.start();
+        }
+    }
+
     /// Connects the services to a running member, and starts their background tasks. `wrap` lets a simulation observe the
     /// catalog's executor. `serve` is called once the services can handle requests.
     ///
@@ -103,7 +112,7 @@ impl Services {
         host.service().images().set_holders(move |tenant, image| holders.copy_addresses(tenant, image));
         let stamp = Executor::outputs_stamp(member.authority_digest(), member.node());
         let outputs = Arc::new(Store::open(data.path(), stamp)?);
-        let executor = self.files.set_executor(executor::executor(host, member, &outputs, wrap));
+        let executor = self.files.set_executor(executor::executor(host, member, &outputs, &self.standby_saves, wrap));
         let adopter = Arc::clone(executor);
         tokio::spawn(async move {
             if let Err(error) = adopter.adopt_listed(&state_at_start).await {
@@ -126,6 +135,8 @@ impl Services {
         supervise("templates of arriving machines", &self.local, storage::ancestors::share_templates);
         supervise("parents of retained branches", &self.locator, Locator::watch_remote_parents);
         supervise("reports of machines", &self.owners, Owners::report_changes);
+        supervise("recoveries", &self.recoveries, Recoveries::run);
+        self.protector.start();
         serve();
         let reconciler =
             Reconciler::begin(Arc::clone(member), Arc::clone(host), host.service().cpu(), capacity, Arc::clone(&runner.tasks));

@@ -123,7 +123,7 @@ impl LocalSandbox {
 }
 
 async fn agent_stream(gateway: Arc<Gateway>, node: Option<NodeId>, id: MachineId) -> Result<Box<dyn Stream>, Refusal> {
-    let stream = gateway.services.locator.agent(node.ok_or_else(Refusal::gone)?, id).await.map_err(Refusal::from);
+    let stream = gateway.services.locator.agent_for_user(node.ok_or_else(Refusal::gone)?, id).await.map_err(Refusal::from);
     stream.map_err(|refusal| if refusal.status == StatusCode::NOT_FOUND { Refusal::gone() } else { refusal })
 }
 

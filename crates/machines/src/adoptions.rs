@@ -53,15 +53,27 @@ impl Adoptions {
 
         let this = Arc::clone(self);
         run_to_completion(async move {
-            let adopted = this.adopt_from(id, &child, node).await?;
+            let (adopted, child_guard) = this.adopt_from(id, &child, node).await?;
+
+            // Until its parent has been saved, the child's own save is the only one of its state. Its lock holds back its report.
+            let held = this.locator.protector.hold(id).await;
+            drop(child_guard);
             this.locator.owners.report_promptly(&[child.id]).await;
+
+            held?;
+            this.locator.protector.confirm_ends(&[child.id]).await?;
             Ok(adopted)
         })
         .await
     }
 
-    /// Adopts a child that runs on `node`.
-    async fn adopt_from(&self, id: MachineId, child: &Record, node: NodeId) -> Result<MachineAnswer, OperationError> {
+    /// Adopts a child that runs on `node`. Also returns the lock of the child's ID.
+    async fn adopt_from(
+        &self,
+        id: MachineId,
+        child: &Record,
+        node: NodeId,
+    ) -> Result<(MachineAnswer, MachineGuard), OperationError> {
         // A move closes the child's connections, so every check comes before it.
         let guard = self.locator.lock_here(id).await?;
         let name = self.admit_adoption(&guard, child, None).await?;
@@ -138,7 +150,7 @@ impl Adoptions {
         guard: Option<MachineGuard>,
         child: &Record,
         name: Option<Reservation<'a>>,
-    ) -> Result<MachineAnswer, OperationError> {
+    ) -> Result<(MachineAnswer, MachineGuard), OperationError> {
         let child_guard = self.locator.lock_here(child.id).await?;
         let guard = match guard {
             Some(guard) => guard,
@@ -167,7 +179,7 @@ impl Adoptions {
         {
             tracing::warn!(machine = %child.id, %error, "the newest checkpoint of the adopted machine stays until it is removed");
         }
-        self.machines.describe(id).await
+        Ok((self.machines.describe(id).await?, child_guard))
     }
 
     async fn replace_with_child(

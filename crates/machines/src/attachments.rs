@@ -60,7 +60,7 @@ impl Attachments {
                     .change(&guard, move |service, guard| service.machines().attach_volumes(guard, &volumes, fill))
                     .await?;
             }
-            this.machines.describe(id).await
+            this.finish(guard).await
         })
         .await
     }
@@ -92,9 +92,18 @@ impl Attachments {
                 detached?;
                 released?;
             }
-            this.machines.describe(id).await
+            this.finish(guard).await
         })
         .await
+    }
+
+    /// Unlocks a machine whose volumes have changed, and describes it once its standby cannot undo that.
+    async fn finish(&self, guard: MachineGuard) -> Result<MachineAnswer, OperationError> {
+        let id = guard.id();
+        drop(guard);
+
+        self.locator.protector.hold(id).await?;
+        self.machines.describe(id).await
     }
 
     /// Locks a running machine of a user.

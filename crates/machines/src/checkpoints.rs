@@ -187,7 +187,15 @@ impl Checkpoints {
         self.histories.read_state().await?;
         let (checkpoints, names): (Vec<Checkpoint>, Vec<FullName>) = run_to_completion(saving).await?.into_iter().unzip();
 
-        batch::complete(names.iter().map(|name| wait_for_copies(&self.local, name))).await?;
+        // The machine's history has the checkpoint, and a later recovery must not lose that.
+        let protector = &self.histories.locator().protector;
+        let holds = batch::complete(checkpoints.iter().map(|checkpoint| protector.hold(checkpoint.machine)));
+        let (copied, held) = tokio::join!(batch::complete(names.iter().map(|name| wait_for_copies(&self.local, name))), holds);
+
+        copied?;
+        if let Err(error) = held {
+            tracing::warn!(%error, "a checkpoint is saved, but the standby of its machine may lack it");
+        }
         Ok(checkpoints)
     }
 

@@ -149,6 +149,10 @@ impl Machines {
             let wanted = Vec::from_iter(ended.filter(|machine| query.wants(machine)));
             machines.extend(wanted.into_iter().map(|machine| (machine.id, machine)));
         }
+        let state = member.consensus.stale();
+        let orphans = state.protections.keys().filter(|id| state.is_orphaned(**id) && caller.sees(&state.owned[id].tenant));
+        answer.saved.extend(orphans.filter(|id| !machines.contains_key(id)));
+
         answer.machines = machines.into_values().collect();
         answer.saved.sort_unstable();
         answer.saved.dedup();
@@ -367,6 +371,7 @@ impl Machines {
         // The destination of a move may have taken a machine already. The move then kills it there too.
         join_all(answer.killed.iter().map(|id| self.locator.wait_for_departure(*id))).await;
         self.locator.owners.report_promptly(&answer.killed).await;
+        self.locator.protector.confirm_ends(&answer.killed).await?;
         Ok(answer)
     }
 
@@ -384,6 +389,7 @@ impl Machines {
         let mut answer = describing.await?;
         answer.machine.template = answer.machine.template.take().or_else(|| self.template_of(&answer.machine));
         answer.machine.node = self.local.member().ok().map(|member| member.node());
+        answer.protection = self.locator.protector.describe(id);
         Ok(answer)
     }
 
@@ -465,9 +471,18 @@ impl Machines {
         Ok(self.local.member()?.call(node, &peers::set_lifetime(id, lifetime_ms), TRANSFER_TIMEOUT).await?)
     }
 
-    /// Writes a machine's new lifetime into its checkpoints. Without a quorum, that continues in the background, since a refusal
-    /// would let the machine expire.
+    /// Brings a machine's new lifetime to its checkpoints and its standby. After a failure, that continues in the background, since
+    /// a refusal would let the machine expire.
     async fn save_lifetime(self: &Arc<Self>, guard: MachineGuard) {
+        let id = guard.id();
+        self.update_checkpoints(guard).await;
+
+        if let Err(error) = self.locator.protector.hold(id).await {
+            tracing::warn!(machine = %id, %error, "cannot save a new lifetime on the machine's standby; will retry");
+        }
+    }
+
+    async fn update_checkpoints(self: &Arc<Self>, guard: MachineGuard) {
         let id = guard.id();
         if !self.checkpoints.exist_for(id) {
             return;
@@ -521,7 +536,9 @@ impl Machines {
                     format!("machine {id} has the new rules, but its checkpoints may still have the old ones: {error}");
                 return Err(OperationError::new(ErrorCode::OutcomeUnknown, message, "repeat the request"));
             }
-            Ok(())
+
+            drop(guard);
+            this.locator.protector.hold(id).await
         })
         .await
     }

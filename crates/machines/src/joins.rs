@@ -46,6 +46,8 @@ impl Joins {
             this.locator.owners.report_promptly(&[id]).await;
 
             let record = changed?;
+            this.locator.protector.hold(id).await?;
+
             let address = record.private_address.filter(|_| !record.terms.networks.is_empty());
             Ok(Joined { address, has_way_out: record.is_connected })
         })

@@ -28,12 +28,14 @@ pub mod output;
 pub mod owners;
 pub mod pause;
 pub mod programs;
+pub mod recoveries;
 pub mod requests;
 mod resumed;
 pub mod rollbacks;
 pub mod saves;
 pub mod shutdown;
 mod standalone;
+pub mod survival;
 
 use std::time::Duration;
 

@@ -19,6 +19,7 @@ use hyper_util::rt::TokioIo;
 use membership::forward::{Lane, whole};
 use membership::owned;
 use membership::peers::{self, Call, MachineRequest, TRANSFER_TIMEOUT};
+use membership::placing::name_of;
 use membership::{ClusterError, LocalNode, Membership, OperationError};
 use node::peers::Stream;
 use node::registry::Machine;
@@ -38,6 +39,7 @@ use crate::error::HistoryError;
 use crate::names::Names;
 use crate::owners::Owners;
 use crate::standalone;
+use crate::survival::Protector;
 
 /// Timeout for a node to describe or list its machines.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -93,6 +95,10 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
 const MOVE_WAIT_TIMEOUT: Duration = Duration::from_secs(4);
 const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const SEARCH_RETRIES: u32 = 3;
+/// Time for which a request waits for a standby to take its machine over, and then for a resume to begin.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(25);
+const RESUME_TIMEOUT: Duration = Duration::from_secs(5);
+const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Location of a machine that is not on this node.
 #[derive(Clone, Copy)]
@@ -123,18 +129,20 @@ pub struct Locator {
     connects: Semaphore,
     names: Names,
     pub(crate) owners: Arc<Owners>,
+    pub(crate) protector: Arc<Protector>,
 }
 
 impl Locator {
     /// Creates the service.
     #[must_use]
-    pub fn new(local: &Arc<LocalNode>, owners: &Arc<Owners>) -> Arc<Self> {
+    pub fn new(local: &Arc<LocalNode>, owners: &Arc<Owners>, protector: &Arc<Protector>) -> Arc<Self> {
         Arc::new(Self {
             local: local.clone(),
             lookups: Mutex::default(),
             connects: Semaphore::new(CONCURRENT_REQUESTS_MAX),
             names: Names::new(local.clone(), owners.clone()),
             owners: owners.clone(),
+            protector: protector.clone(),
         })
     }
 
@@ -185,6 +193,10 @@ impl Locator {
                     return Err(taken(node).into());
                 }
                 Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
+                None if began.elapsed() < TAKEOVER_TIMEOUT && expects_takeover(member, &state, id) => {
+                    tokio::time::sleep(TAKEOVER_POLL_INTERVAL).await;
+                }
+                None if state.is_orphaned(id) => return Err(orphaned(&state, id)),
                 None if is_searched && (was_missed || elsewhere.is_err()) => return elsewhere,
                 // Search once more: the machine may have been resumed after the other nodes were searched and before the state
                 // was read.
@@ -320,6 +332,17 @@ impl Locator {
         Ok(wanted.map(|machine| Found { record: machine.record(), node }).collect())
     }
 
+    /// Like [`Self::agent`], for a user's requests. A reply that acknowledges a change arrives only once that has been saved.
+    ///
+    /// # Errors
+    /// As [`Self::agent`].
+    pub async fn agent_for_user(&self, node: NodeId, id: MachineId) -> Result<Box<dyn Stream>, OperationError> {
+        let stream = self.agent(node, id).await?;
+
+        // Another node holds the replies itself.
+        Ok(if node == self.local.id() { self.protector.holding(id, stream) } else { stream })
+    }
+
     /// Opens a stream to the agent of a machine on the given node.
     ///
     /// # Errors
@@ -444,13 +467,53 @@ impl Locator {
         }
     }
 
-    /// Looks for a machine on the other nodes and among the paused machines, which a silent node does not hide.
+    /// Looks for a machine on the other nodes and among the paused machines, which a silent node does not hide. Waits for a
+    /// machine that is about to be recovered. If that then runs on this node, it is [`Location::Nowhere`].
     pub(crate) async fn locate_or_paused(
         &self,
         member: &Membership,
         caller: &Caller,
         given: &str,
     ) -> Result<Location, OperationError> {
+        let began = Instant::now();
+        let mut paused_since = None;
+
+        loop {
+            let location = self.locate_now(member, caller, given).await;
+            let state = member.consensus.stale();
+            let short = ShortId::parse(given).ok().filter(|short| short.last_digits().is_some());
+            let protected =
+                |short| owned::matching(&state, caller, &short).map(|(id, _)| id).find(|id| state.protections.contains_key(id));
+
+            let is_unfound = matches!(
+                location,
+                Ok(Location::Nowhere | Location::Paused(_))
+                    | Err(OperationError::Cluster(ClusterError::MachineUnreachable { .. }))
+            );
+            let Some(id) = short.filter(|_| is_unfound).and_then(protected) else { return location };
+
+            let is_expected = match state.paused.get(&id) {
+                Some(paused) if record_of(paused).is_ok_and(|record| record.is_recovered) => {
+                    state.taker(paused).is_some() || paused_since.get_or_insert_with(Instant::now).elapsed() < RESUME_TIMEOUT
+                }
+                Some(_) => false,
+                None => expects_takeover(member, &state, id),
+            };
+            if !is_expected || began.elapsed() >= TAKEOVER_TIMEOUT {
+                return if state.is_orphaned(id) { Err(orphaned(&state, id)) } else { location };
+            }
+
+            tokio::time::sleep(TAKEOVER_POLL_INTERVAL).await;
+            if self.local.machine(id).is_ok() {
+                drop(tokio::time::timeout(TAKEOVER_TIMEOUT, self.local.lock_machine(id)).await);
+                if self.local.machine(id).is_ok() {
+                    return Ok(Location::Nowhere);
+                }
+            }
+        }
+    }
+
+    async fn locate_now(&self, member: &Membership, caller: &Caller, given: &str) -> Result<Location, OperationError> {
         let short = ShortId::parse(given).ok().filter(|short| short.last_digits().is_some());
         let is_paused = |short: ShortId| paused_matching(&member.consensus.stale(), &short).next().is_some();
         let was_paused = short.is_some_and(is_paused);
@@ -657,6 +720,17 @@ impl Locator {
         }
         Ok(ids.first().copied())
     }
+}
+
+/// Returns whether a machine that its owner does not confirm would soon be taken over by its standby.
+fn expects_takeover(member: &Membership, state: &State, id: MachineId) -> bool {
+    let is_up = |standby: NodeId| state.nodes.get(&standby).is_some_and(|node| node.life == Life::Up);
+    member.consensus.leader().is_some() && state.standby_of(id).is_some_and(is_up)
+}
+
+fn orphaned(state: &State, id: MachineId) -> OperationError {
+    let standby = state.standby_of(id).map(|standby| name_of(state, standby)).unwrap_or_default();
+    ClusterError::MachineOrphaned { id, standby }.into()
 }
 
 /// Returns whether another node has responded to a lookup with the error of [`Locator::check_not_saved`].

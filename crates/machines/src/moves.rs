@@ -48,6 +48,7 @@ use crate::error::{HistoryError, check_own};
 use crate::fork::{Forks, check_open, spec_of};
 use crate::history::{Arrival, Histories, HistoryRequest, history_in};
 use crate::networks::Unit;
+use crate::survival::ARRIVAL_LEASE;
 use crate::{POLL_INTERVAL, batch};
 
 const DRAIN_INTERVAL: Duration = Duration::from_millis(500);
@@ -531,6 +532,12 @@ impl Moves {
         let volumes = self.volumes.local_volumes()?;
         batch::complete(records.iter().map(|record| volumes.copy_written(&record.terms))).await?;
         let unpublished = Vec::from_iter(ids.iter().map(|id| volumes.begin_arrival(*id)));
+
+        // This node's replica may not have the machines' standbys yet. If they have none, their leases are soon lifted.
+        for (spec, record) in specs.iter_mut().zip(&records) {
+            let may_have_standby = record.disk_bytes.is_some() && record.terms.survive != Some(false);
+            spec.settings.lease = may_have_standby.then(|| Instant::now() + ARRIVAL_LEASE);
+        }
 
         self.histories.commit_steps_definitely(advance(&handovers, Taken)).await?;
         let transitions = Vec::from_iter(guards.iter().map(|guard| self.local.service().begin_arrival(guard)));

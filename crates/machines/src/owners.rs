@@ -27,6 +27,7 @@ use storage::templates::Templates;
 use tokio::time::Instant;
 use types::{MachineId, Name, NodeId, Tenant};
 
+pub(crate) use self::report::{OWNED_AGE, is_recoverable};
 use crate::error::HistoryError;
 
 /// Time for which a claim is repeated while its machine, name or networks change hands, and the delay while a network moves.

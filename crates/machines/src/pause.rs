@@ -58,6 +58,7 @@ use crate::locator::{Found, Locator, runs};
 use crate::names::template_name;
 use crate::networks::Unit;
 use crate::standalone::{self, Cause};
+use crate::survival::ARRIVAL_LEASE;
 use crate::{POLL_INTERVAL, batch, resumed};
 
 /// Time for which a resumed machine may run before the cluster confirms the resume. This is shorter than the time that any cluster
@@ -288,7 +289,7 @@ impl Pauses {
             if self.local.is_stopping() {
                 return Err(ClusterError::PausedAtStop(id).into());
             }
-            saved.record.terms.lifetime_ms = lifetime_ms.or(saved.record.terms.lifetime_ms);
+            saved.record.set_lifetime(lifetime_ms);
             standalone::resume(&self.local, &guard, saved).await?;
         }
 
@@ -403,6 +404,11 @@ impl Pauses {
 
     /// Removes a paused machine outside a cluster. Returns `false` if it is not paused.
     async fn remove_standalone(&self, guard: &MachineGuard) -> Result<bool, OperationError> {
+        // The save goes first. Otherwise the machine would return from that after a crash.
+        if standalone::find(&self.local, guard.id()).is_some() {
+            self.locator.protector.revoke(guard.id()).await?;
+        }
+
         let Some(record) = standalone::remove(&self.local, guard).await? else { return Ok(false) };
         self.record_removal(&record);
         Ok(true)
@@ -632,7 +638,7 @@ impl Pauses {
     /// Resumes a machine with its group. The new lifetime is only for that machine.
     async fn resume_here(&self, id: MachineId, lifetime_ms: Option<u64>) -> Result<Record, OperationError> {
         let mut ids = vec![id];
-        let (guards, group) = loop {
+        let (guards, group, state) = loop {
             let guards = self.local.lock_machines(&ids).await;
             if let Some(machine) = self.local.service().machines().known(id) {
                 return Ok(machine.record());
@@ -642,7 +648,7 @@ impl Pauses {
             let group = group_of(&state, id)?;
             let members = Vec::from_iter(group.iter().map(|(record, _)| record.id));
             if members == ids {
-                break (guards, group);
+                break (guards, group, state);
             }
             ids = members;
         };
@@ -651,9 +657,14 @@ impl Pauses {
         let mut settings = Vec::new();
         for (guard, (mut was, paused)) in guards.into_iter().zip(group) {
             check_not_held(&was)?;
-            was.terms.lifetime_ms = lifetime_ms.filter(|_| was.id == id).or(was.terms.lifetime_ms);
+            was.set_lifetime(lifetime_ms.filter(|_| was.id == id));
             let listed = self.list_as_resuming(Record { history: None, ..was.clone() });
-            settings.push(MachineSettings::for_resume(was)?);
+            let mut one = MachineSettings::for_resume(was)?;
+
+            // The lease begins before the machine is taken, which is when its standby can first see it here.
+            let has_other_standby = state.standby_of(guard.id()).is_some_and(|standby| standby != self.local.id());
+            one.lease = has_other_standby.then(|| Instant::now() + ARRIVAL_LEASE);
+            settings.push(one);
 
             // Just after a repair, the file is not yet marked, and would outlast the resume.
             self.files.adopt_stored(&names::paused(guard.id(), &paused.image)).await;

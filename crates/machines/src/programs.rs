@@ -6,6 +6,7 @@ use std::time::Duration;
 use agent::client::{Evaluated, GuestError};
 use agent::protocol::{Exec, Exit, Failed, FromAgent, LONG_MAX, PIECE, ToAgent};
 use agent::sandbox::{Entry, FileOperation, FileOrder, NO_USER, ProgramAction, ProgramSelector, Spawn, VARIABLES};
+use api::client::UNSAVED_ERRNO;
 use api::wire::{DirectoryAnswer, EvalAnswer, EvalRequest, ExecAnswer, ExecRequest, FileEntry, FileQuery};
 use api::{Caller, ErrorCode};
 use membership::ServiceError;
@@ -72,7 +73,7 @@ impl Programs {
         input: Vec<u8>,
     ) -> Result<Outputs, OperationError> {
         let ExecRequest { command, env, cwd, user, timeout_ms, background, .. } = request;
-        let mut agent = Agent::pipelined(self.locator.agent(self.local.id(), id).await?).await?;
+        let mut agent = self.connect(id).await?;
         let (environment, has_input) = (env.into_iter().collect(), !input.is_empty());
         let program = Exec { arguments: command, environment, directory: cwd, user, has_input, ..Exec::default() };
         let starting = async {
@@ -88,7 +89,7 @@ impl Programs {
         }
         tokio::spawn(async move {
             let last = tokio::select! {
-                () = std::future::ready(()), if background => Ok(ExecAnswer::default()),
+                held = this.locator.protector.hold(id), if background => held.map(|()| ExecAnswer::default()),
                 exit = relay_program(&mut agent, &sender), if !background => explained(&this.local, id, exit).await,
                 () = sender.closed(), if !background => {
                     let killed = this.tell(id, pid, [ProgramAction::Signal(Signal::KILL.as_raw())]).await;
@@ -173,7 +174,7 @@ impl Programs {
 
     /// Appends `NAME=VALUE` entries, each ending with a NUL, to the variables that all programs of a machine get.
     pub(crate) async fn add_variables(&self, id: MachineId, entries: &[u8]) -> Result<(), OperationError> {
-        let mut agent = Agent::pipelined(self.locator.agent(self.local.id(), id).await?).await?;
+        let mut agent = self.connect(id).await?;
         let adding = async {
             agent.check_revision(OLD_AGENT).await?;
             let variables = [&guest::variables(&mut agent).await?, entries].concat();
@@ -229,7 +230,11 @@ impl Programs {
     /// Fails if there is no such running machine.
     pub async fn agent_of(&self, caller: &Caller, given: &str) -> Result<(MachineId, Agent), OperationError> {
         let id = self.local.service().machines().id_of(given, caller.tenant())?;
-        Ok((id, Agent::pipelined(self.locator.agent(self.local.id(), id).await?).await?))
+        Ok((id, self.connect(id).await?))
+    }
+
+    async fn connect(&self, id: MachineId) -> Result<Agent, OperationError> {
+        Ok(Agent::pipelined(self.locator.agent_for_user(self.local.id(), id).await?).await?)
     }
 
     /// Builds the agent request for an operation on a file.
@@ -263,7 +268,7 @@ impl Programs {
             // An agent closes the connection if it does not know a request.
             Err(GuestError::Gone) => {
                 wait_for_exit(&self.local, id).await?;
-                let mut agent = Agent::pipelined(self.locator.agent(self.local.id(), id).await?).await?;
+                let mut agent = self.connect(id).await?;
                 tokio::time::timeout(RESPONSE_TIMEOUT, agent.check_revision(OLD_AGENT)).await.map_err(late)??;
                 Err(GuestError::Gone.into())
             }
@@ -285,7 +290,7 @@ impl Programs {
         pid: i32,
         actions: impl IntoIterator<Item = ProgramAction>,
     ) -> Result<(), OperationError> {
-        let mut agent = Agent::pipelined(self.locator.agent(self.local.id(), id).await?).await?;
+        let mut agent = self.connect(id).await?;
         send_actions(&mut agent, pid, actions).await
     }
 }
@@ -427,6 +432,7 @@ impl ServiceError for GuestRefusal {
 
 fn refusal(code: ErrorCode, failed: &Failed) -> OperationError {
     let (message, remedy) = match failed.errno {
+        UNSAVED_ERRNO => return GuestError::Failed(failed.clone()).into(),
         NO_USER => ("the guest has no such user or group".to_owned(), "name one of its /etc/passwd, or give a UID"),
         errno if errno == Errno::NOSPC.raw_os_error() => {
             ("the guest's disk is full".to_owned(), "remove files in the machine, or use a larger disk")

@@ -13,6 +13,7 @@ use std::time::Duration;
 use membership::LocalNode;
 use node::NodeError;
 use storage::saved::{ResumedMachine, SavedMachine};
+use storage::standby::Save;
 use tokio::time::{Instant, sleep};
 
 /// Message of the checkpoint that an interrupted resume leaves.
@@ -56,7 +57,8 @@ pub(crate) async fn forget_answered(local: &LocalNode) {
     }
 }
 
-/// Removes a note. Outside a cluster, where no catalog does that, also deletes its image unless a saved machine has it.
+/// Removes a note. Outside a cluster, where no catalog does that, also deletes its image unless a saved machine or a save
+/// has it.
 pub(crate) async fn forget(local: &LocalNode, resumed: ResumedMachine) -> Result<(), NodeError> {
     let is_standalone = local.member().is_err();
     let forgetting = local.host().work(move |service| {
@@ -64,7 +66,7 @@ pub(crate) async fn forget(local: &LocalNode, resumed: ResumedMachine) -> Result
         resumed.remove(store)?;
 
         let is_saved = SavedMachine::find(store, resumed.record.id).is_some_and(|saved| saved.image == resumed.image);
-        if is_standalone && !is_saved {
+        if is_standalone && !is_saved && !Save::owns(store, &resumed.file()) {
             service.images().remove_outdated(&resumed.file(), resumed.image.digest)?;
         }
         Ok(())

@@ -147,7 +147,7 @@ impl Rollbacks {
 
             let wanted = checkpoint.map_or_else(|| default_checkpoint(&state, &machine), Ok)?;
             let one = Return::of_known(machine, find_checkpoint(&state, &caller, &wanted)?)?;
-            Ok(Box::pin(this.carry_out(&state, &[guard], vec![one])).await?.remove(0))
+            Ok(Box::pin(this.carry_out(&state, vec![guard], vec![one])).await?.remove(0))
         })
         .await
     }
@@ -245,15 +245,28 @@ impl Rollbacks {
                 None => Return::of_absent(&state, id, target)?,
             });
         }
-        Box::pin(self.carry_out(&state, &guards, returns)).await
+        Box::pin(self.carry_out(&state, guards, returns)).await
     }
 
     fn runs_here(&self, id: MachineId) -> bool {
         self.local.machine(id).is_ok_and(|machine| machine.is_live())
     }
 
-    /// Replaces locked machines with children of their checkpoints.
+    /// Replaces locked machines with children of their checkpoints, and waits until their standbys cannot undo that.
     async fn carry_out(
+        &self,
+        state: &State,
+        guards: Vec<MachineGuard>,
+        returns: Vec<Return>,
+    ) -> Result<Vec<RolledBack>, OperationError> {
+        let returned = self.replace(state, &guards, returns).await?;
+        drop(guards);
+
+        batch::complete(returned.iter().map(|one| self.locator.protector.hold(one.id))).await?;
+        Ok(returned)
+    }
+
+    async fn replace(
         &self,
         state: &State,
         guards: &[MachineGuard],

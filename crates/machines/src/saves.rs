@@ -117,8 +117,17 @@ impl Saves {
         record.console = console;
         self.volumes.local_volumes()?.note_written(&mut record).await?;
         let authority = member.authority_digest();
-        let mut saved =
-            SavedMachine { authority, node: member.node(), image, record, was_moving, is_paused: false, key: Uuid::now_v7() };
+        let was_leased = self.local.machine(id).is_ok_and(|machine| machine.lease.is_some());
+        let mut saved = SavedMachine {
+            authority,
+            node: member.node(),
+            image,
+            record,
+            was_moving,
+            is_paused: false,
+            was_leased,
+            key: Uuid::now_v7(),
+        };
         saved.record.saved_bytes = self.local.store().entry(&saved.file()).map(|entry| entry.data_bytes);
 
         let writing = self.local.run_unlimited(move |service| match saved.write(service.images().store()) {
@@ -179,7 +188,7 @@ impl Saves {
     /// Compares a recorded machine with an up-to-date state. If a recovery has lost its entry, it becomes a saved machine again.
     pub(crate) async fn check_recorded(&self, state: &State, recorded: RecordedMachine) -> Result<(), OperationError> {
         let member = self.local.member()?;
-        let saved = SavedMachine { was_moving: false, ..recorded.saved };
+        let saved = SavedMachine { was_moving: false, was_leased: false, ..recorded.saved };
         let id = saved.record.id;
         let digest = saved.image.digest;
         if saved.authority != member.authority_digest() {
@@ -264,9 +273,11 @@ impl Saves {
             }
         }
 
-        // While this node was no member, another may have restored the machine from a checkpoint.
-        let place = self.local.member()?.read().await?.owned.get(&id).map(|listed| listed.place);
-        let is_elsewhere = place.is_some_and(|place| !place.is_open_to(self.local.id()));
+        // While this node was no member, another may have restored the machine from a checkpoint. Its standby may have
+        // taken it over, and a user may have killed it there.
+        let state = self.local.member()?.read().await?;
+        let is_elsewhere = state.owned.get(&id).is_some_and(|listed| !listed.place.is_open_to(self.local.id()))
+            || saved.was_leased && !state.is_last_owner(id, self.local.id());
         let runs_here = self.local.machine(id).is_ok_and(|machine| machine.is_live());
         Ok(if is_elsewhere || runs_here { Verdict::Superseded } else { Verdict::Continue })
     }

@@ -41,6 +41,7 @@ use crate::checkpoints::Checkpoints;
 use crate::moves::Moves;
 use crate::networks::Unit;
 use crate::pause::Pauses;
+use crate::recoveries::Recoveries;
 use crate::saves::{PRESERVED, Preserved, Saves, update_preserved};
 use crate::{POLL_INTERVAL, batch, resumed, standalone};
 
@@ -58,6 +59,8 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Time in which the reports of other nodes arrive, if they were stopped together with this one.
 const REPORT_DELAY: Duration = Duration::from_secs(3);
+/// Time for which a standby that stops waits until its machines have another.
+const STANDBY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Once retries are further apart than this, the node no longer reports that it is resuming its machines.
 const RESUMING_TIMEOUT: Duration = Duration::from_secs(3);
 /// Bounds of the delay before a resume is tried again.
@@ -80,6 +83,7 @@ pub struct Shutdown {
     moves: Arc<Moves>,
     saves: Arc<Saves>,
     checkpoints: Arc<Checkpoints>,
+    recoveries: Arc<Recoveries>,
     has_unrecorded_outputs: Box<dyn Fn(&State) -> bool + Send + Sync>,
 }
 
@@ -92,6 +96,7 @@ impl Shutdown {
         moves: &Arc<Moves>,
         saves: &Arc<Saves>,
         checkpoints: &Arc<Checkpoints>,
+        recoveries: &Arc<Recoveries>,
         has_unrecorded_outputs: impl Fn(&State) -> bool + Send + Sync + 'static,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -100,6 +105,7 @@ impl Shutdown {
             moves: moves.clone(),
             saves: saves.clone(),
             checkpoints: checkpoints.clone(),
+            recoveries: recoveries.clone(),
             has_unrecorded_outputs: Box::new(has_unrecorded_outputs),
         })
     }
@@ -180,14 +186,13 @@ impl Shutdown {
         lost
     }
 
-    /// Outside a cluster, resumes the machines that the last stop has saved, and starts to pause those whose lifetime expires. Call
-    /// this before requests are served.
+    /// Outside a cluster, resumes the machines that the last process has saved, and starts to pause those whose lifetime expires.
+    /// Call this before requests are served.
     pub async fn resume_standalone(&self) {
-        if self.local.member().is_err() {
-            standalone::resume_all(&self.local).await;
-            supervise("expired machines", &self.pauses, Pauses::pause_expired);
-            supervise("expired pauses", &self.pauses, Pauses::remove_expired);
-        }
+        self.recoveries.recover_standalone().await;
+        standalone::resume_all(&self.local).await;
+        supervise("expired machines", &self.pauses, Pauses::pause_expired);
+        supervise("expired pauses", &self.pauses, Pauses::remove_expired);
     }
 
     /// Removes the saved states that recent resumes have kept in case of a crash. Call this once no request is served any more.
@@ -203,6 +208,12 @@ impl Shutdown {
         if moves > 0 {
             tracing::warn!(moves, "some moved machines may still need memory from this node");
         }
+
+        // The owners of the machines that this node protects would otherwise hold their replies until they notice its silence.
+        let protects = |state: &State| {
+            state.protections.iter().any(|(id, of)| of.standby == own && state.node_of(*id).is_some_and(|node| node != own))
+        };
+        wait_for_staying_nodes(member, stop.at_percent(50).min(Instant::now() + STANDBY_TIMEOUT), protects).await;
 
         // The other half of the time is for copies.
         wait_for_staying_nodes(member, stop.at_percent(50), |state| has_tasks(state, own)).await;
@@ -450,6 +461,7 @@ impl Shutdown {
         let Ok(member) = self.local.member() else { return };
         let _resuming = DropGuard::new((), |()| self.local.finish_resuming());
         let interrupted = ResumedMachine::all(self.local.store());
+        self.recoveries.recover_standalone().await;
 
         for machine in interrupted {
             self.keep_interrupted(member, &machine).await;

@@ -109,15 +109,8 @@ pub(crate) async fn remove(local: &LocalNode, guard: &MachineGuard) -> Result<Op
 async fn pause_again(local: &LocalNode, interrupted: ResumedMachine) -> Result<(), OperationError> {
     let id = interrupted.record.id;
     if SavedMachine::find(local.store(), id).is_none() {
-        let saved = SavedMachine {
-            authority: SavedMachine::no_authority(),
-            node: local.id(),
-            image: interrupted.image.clone(),
-            record: Record { paused_until_unix_ms: None, ..interrupted.record.clone() },
-            was_moving: false,
-            is_paused: true,
-            key: Uuid::now_v7(),
-        };
+        let record = Record { paused_until_unix_ms: None, ..interrupted.record.clone() };
+        let saved = SavedMachine::standalone(local.id(), interrupted.image.clone(), record, true);
         local.run_unlimited(move |service| saved.write(service.images().store())).await??;
         tracing::warn!(machine = %id, "a crash has interrupted the resume of a machine; it is paused again");
     }
@@ -144,15 +137,8 @@ fn save_now(service: &Service, guard: &MachineGuard, node: NodeId, cause: Cause)
 
     let history = Some(service.machines().history_of(&machine));
     let console = service.machines().console_to_keep(id);
-    let saved = SavedMachine {
-        authority: SavedMachine::no_authority(),
-        node,
-        image,
-        record: Record { history, console, paused_until_unix_ms, ..machine.record() },
-        was_moving: false,
-        is_paused: matches!(cause, Cause::Pause { .. }),
-        key: Uuid::now_v7(),
-    };
+    let record = Record { history, console, paused_until_unix_ms, ..machine.record() };
+    let saved = SavedMachine::standalone(node, image, record, matches!(cause, Cause::Pause { .. }));
     saved.write(store)?;
     transition.finish();
 

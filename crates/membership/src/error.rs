@@ -38,6 +38,8 @@ pub enum ClusterError {
     MachineUnreachable { given: String, node: String },
     #[error("machine {given} was saved when node {node} stopped, and the cluster has not recorded it yet")]
     MachineUnrecorded { given: String, node: String },
+    #[error("machine {id} has lost its node, and its standby {standby} has not taken it over yet")]
+    MachineOrphaned { id: MachineId, standby: String },
     #[error("machine {given} not found: it was lost, because {cause}")]
     MachineLost { given: String, cause: String },
     #[error("node {0} is the only voter")]
@@ -88,9 +90,10 @@ impl ClusterError {
             Self::Sealed => ErrorCode::AuthoritySealed,
             Self::NoRandomness => ErrorCode::Host,
             Self::NoPlace { .. } | Self::ImageLost => ErrorCode::NoPlace,
-            Self::NodeUnreachable { .. } | Self::MachineUnreachable { .. } | Self::MachineUnrecorded { .. } => {
-                ErrorCode::Unreachable
-            }
+            Self::NodeUnreachable { .. }
+            | Self::MachineUnreachable { .. }
+            | Self::MachineUnrecorded { .. }
+            | Self::MachineOrphaned { .. } => ErrorCode::Unreachable,
             Self::NoAnswer { .. } => ErrorCode::NoAnswer,
             Self::AmbiguousMachine { .. } => ErrorCode::AmbiguousId,
             Self::MachineLost { .. } => ErrorCode::UnknownMachine,
@@ -127,6 +130,9 @@ impl ClusterError {
             Self::MachineUnrecorded { .. } => {
                 "it resumes once that node reaches a quorum; `farfork node ls` shows the nodes, and `farfork up` starts a \
                  local cluster"
+            }
+            Self::MachineOrphaned { .. } => {
+                "it continues once that standby is up and has a quorum; if the standby is gone for good, `farfork node rm` it"
             }
             Self::MachineLost { .. } => {
                 "if its node has saved it in a stop, it resumes when that node is back; if it has a checkpoint, `farfork rollback` \

@@ -329,6 +329,11 @@ impl Membership {
         }
     }
 
+    /// Takes back a permission of [`Self::lend`].
+    pub fn end_loan(&self, node: NodeId, key: ImageKey) {
+        self.lent.lock().remove(&(node, key));
+    }
+
     /// Returns this node's ID.
     #[must_use]
     pub fn node(&self) -> NodeId {

@@ -203,6 +203,9 @@ impl<E: ServiceError> From<E> for OperationError {
 impl From<GuestError> for OperationError {
     fn from(error: GuestError) -> Self {
         let code = match error {
+            GuestError::Failed(failed) if failed.errno == api::client::UNSAVED_ERRNO => {
+                return Self::new(ErrorCode::OutcomeUnknown, failed.message, "check the machine before you repeat the request");
+            }
             GuestError::Gone => ErrorCode::Ended,
             GuestError::TooLong | GuestError::Refused(_) => ErrorCode::BadRequest,
             _ => ErrorCode::Guest,

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 pub use api::wire::{Freeze, Guest, SourceState, Usage};
 use network::{Gateway, GuestNetwork, Link, Membership, Plug, Rules};
+use tokio::time::Instant;
 use types::{CpuProfile, Digest, ImageId, MachineId, Tenant};
 use vm::Class;
 
@@ -25,7 +26,7 @@ use super::guest::template::{BuildSpec, Stage};
 pub use error::{EngineError, ErrorKind};
 #[cfg(feature = "bench")]
 pub use facts::Probed;
-pub use facts::{ForkOptions, Forked, ImageFacts, PoolFacts, Residency, SpareRequest, Unshared};
+pub use facts::{ForkOptions, Forked, ImageFacts, PoolFacts, Progress, Residency, SpareRequest, Unshared};
 pub(crate) use paging::RESERVE_BYTES;
 pub use paging::pager::{Holders, OpenSpec};
 pub use saved::Store;
@@ -85,6 +86,16 @@ pub trait Machines: Send + Sync + 'static {
     /// # Errors
     /// As [`Self::set_running`].
     fn interrupt(&self, machine: MachineId) -> Result<(), EngineError>;
+
+    /// Stops a machine's vCPUs at a certain time, even if this process hangs, until a later call moves that time. With `None` they
+    /// are never stopped. Does not block.
+    ///
+    /// # Errors
+    /// [`EngineError`] if the machine is unknown or has ended, or its worker cannot be told.
+    fn set_lease(&self, machine: MachineId, until: Option<Instant>) -> Result<(), EngineError>;
+
+    /// Returns the counters of a machine's work, or `None` if it has not started or has ended.
+    fn progress(&self, machine: MachineId) -> Option<Progress>;
 
     /// Forks one child of `image` for each ID, concurrently. Results are in the order of the IDs.
     fn fork(&self, image: ImageId, ids: &[MachineId], options: ForkOptions<'_>) -> Vec<Result<Forked, EngineError>>;

@@ -72,6 +72,8 @@ pub enum NodeError {
     UnknownTemplate { name: String },
     #[error("machine {id} is not ready: it does not have its own identity yet, or it has no agent")]
     NotReady { id: String },
+    #[error("machine {id} is suspended: its node cannot reach its standby, which may take it over")]
+    Suspended { id: String },
     #[error("{given} is ambiguous: it could be {}", candidates.join(", "))]
     Ambiguous { given: String, candidates: Vec<String> },
     #[error("machine {id} has ended: {reason} ({detail})")]
@@ -152,7 +154,7 @@ impl NodeError {
             Self::UnknownMachine { .. } => ErrorCode::UnknownMachine,
             Self::UnknownImage { .. } => ErrorCode::UnknownImage,
             Self::UnknownTemplate { .. } => ErrorCode::UnknownTemplate,
-            Self::NotReady { .. } | Self::Transition(_) => ErrorCode::NotReady,
+            Self::NotReady { .. } | Self::Suspended { .. } | Self::Transition(_) => ErrorCode::NotReady,
             Self::Ambiguous { .. } => ErrorCode::AmbiguousId,
             Self::Ended { .. } => ErrorCode::Ended,
             Self::NotVerifiable { .. } => ErrorCode::NotVerifiable,
@@ -209,6 +211,7 @@ impl NodeError {
             }
             Self::UnknownTemplate { .. } => "`farfork template ls` lists templates, and `farfork template build` builds one",
             Self::NotReady { .. } | Self::Transition(_) => "wait a moment and retry; `farfork show` prints the machine's state",
+            Self::Suspended { .. } => "it continues once its node reaches the standby or a quorum; see `farfork node ls`",
             Self::Ambiguous { .. } => "use more digits from the end of the ID",
             Self::Ended { .. } => "fork a new machine",
             Self::NotVerifiable { .. } => "fork without verification, or from the probe guest",

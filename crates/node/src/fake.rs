@@ -372,6 +372,14 @@ impl Machines for FakeEngine {
         self.set_running(machine, false)
     }
 
+    fn set_lease(&self, _machine: MachineId, _until: Option<tokio::time::Instant>) -> Result<(), EngineError> {
+        Err(no_guests())
+    }
+
+    fn progress(&self, _machine: MachineId) -> Option<crate::engine::Progress> {
+        None
+    }
+
     fn parks(&self) -> bool {
         false
     }

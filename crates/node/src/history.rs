@@ -74,7 +74,7 @@ fn is_origin(event: &Event) -> bool {
 }
 
 fn marks_state(event: &Event) -> bool {
-    !matches!(event.kind, EventKind::Merge | EventKind::Adopt | EventKind::Move)
+    !matches!(event.kind, EventKind::Merge | EventKind::Adopt | EventKind::Move | EventKind::Recover)
 }
 
 fn ancestor_of(event: &Event) -> Option<Ancestor> {

@@ -29,6 +29,9 @@ const KILLS: &str = "farfork_kills_total";
 const PAGED_OUT: &str = "farfork_paged_out_bytes_total";
 const PARKS: &str = "farfork_parks_total";
 const WAKES: &str = "farfork_wakes_total";
+const SAVES: &str = "farfork_saves_total";
+const RECOVERIES: &str = "farfork_recoveries_total";
+const PROTECTION: &str = "farfork_protection_machines";
 const COPIED: &str = "farfork_memory_copied_bytes_total";
 const HASHED: &str = "farfork_memory_hashed_bytes_total";
 const ENDS: &str = "farfork_ends_total";
@@ -201,6 +204,23 @@ pub fn woken() {
     counter!(WAKES).increment(1);
 }
 
+/// Counts a save of a machine or a group to its standby.
+pub fn saved(has_succeeded: bool) {
+    counter!(SAVES, "result" => if has_succeeded { "done" } else { "failed" }).increment(1);
+}
+
+/// Counts a machine that this node has taken over as its standby.
+pub fn recovered() {
+    counter!(RECOVERIES).increment(1);
+}
+
+/// Records the numbers of machines that are protected, that should be but are not, and that are suspended.
+pub fn protection(protected: usize, unprotected: usize, suspended: usize) {
+    for (state, count) in [("protected", protected), ("unprotected", unprotected), ("suspended", suspended)] {
+        gauge!(PROTECTION, "state" => state).set(as_f64(count));
+    }
+}
+
 /// Counts a machine exit, for any reason.
 pub fn ended(reason: Reason) {
     counter!(ENDS, "reason" => reason.code()).increment(1);
@@ -274,6 +294,8 @@ fn start_at_zero() {
         .into_iter()
         .for_each(|code| counter!(FAILURES, "code" => code).increment(0));
     ["SUCCESS", "EXIT"].into_iter().for_each(|how| counter!(TASK_ENDS, "how" => how).increment(0));
+    ["done", "failed"].into_iter().for_each(|result| counter!(SAVES, "result" => result).increment(0));
+    counter!(RECOVERIES).increment(0);
     store(0, 0);
 }
 

@@ -5,11 +5,13 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::str::FromStr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use agent::client::ports;
 use agent::tunnel::Reach;
 use api::wire::PublishedPort;
 use tokio::net::{TcpListener, UnixStream};
+use tokio_util::io::InspectWriter;
 use tokio_util::task::AbortOnDropHandle;
 use types::MachineId;
 
@@ -32,6 +34,8 @@ pub struct Ports {
 #[derive(Debug)]
 pub struct Published {
     ports: Ports,
+    /// Bytes that the guest has been sent for all ports of its machine.
+    input_bytes: Arc<AtomicU64>,
     _task: AbortOnDropHandle<()>,
 }
 
@@ -69,24 +73,32 @@ impl Published {
     /// Starts listening on all published ports of a machine. Must be called within a Tokio runtime, unless there are none.
     pub(crate) fn open_all(all: &[Ports], engine: &Arc<dyn Engine>, machine: MachineId) -> Result<Arc<[Self]>, NodeError> {
         let engine = Arc::clone(engine);
-        let guest = ports::Ports::new(Reach::All, move || connect(Arc::clone(&engine), machine));
-        all.iter().map(|ports| Self::open(*ports, &guest)).collect()
+        let input_bytes = Arc::<AtomicU64>::default();
+        let counter = Arc::clone(&input_bytes);
+
+        let guest = ports::Ports::new(Reach::All, move || connect(Arc::clone(&engine), machine, Arc::clone(&counter)));
+        all.iter().map(|ports| Self::open(*ports, &guest, Arc::clone(&input_bytes))).collect()
     }
 
-    fn open(ports: Ports, guest: &Arc<ports::Ports<Failure>>) -> Result<Self, NodeError> {
+    fn open(ports: Ports, guest: &Arc<ports::Ports<Failure>>, input_bytes: Arc<AtomicU64>) -> Result<Self, NodeError> {
         let failed = |error: io::Error| NodeError::Publish { given: ports.host.to_string(), why: error.to_string() };
         let listener = ports.listen().map_err(failed)?;
         let host = listener.local_addr().map_err(failed)?;
 
         let report = |error: Failure| tracing::debug!(%error, "connection to a published port failed");
         let task = tokio::spawn(Arc::clone(guest).serve(listener, ports.guest, report));
-        Ok(Self { ports: Ports { host, preferred: None, ..ports }, _task: AbortOnDropHandle::new(task) })
+        Ok(Self { ports: Ports { host, preferred: None, ..ports }, input_bytes, _task: AbortOnDropHandle::new(task) })
     }
 
     /// Returns the ports, with the one that the host has chosen.
     #[must_use]
     pub fn ports(&self) -> Ports {
         self.ports
+    }
+
+    /// Returns the bytes that the guest has been sent for all ports of its machine.
+    pub(crate) fn input_bytes(&self) -> u64 {
+        self.input_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the API representation.
@@ -96,10 +108,16 @@ impl Published {
     }
 }
 
-async fn connect(engine: Arc<dyn Engine>, machine: MachineId) -> Result<UnixStream, Failure> {
+async fn connect(
+    engine: Arc<dyn Engine>,
+    machine: MachineId,
+    input_bytes: Arc<AtomicU64>,
+) -> Result<impl ports::Stream, Failure> {
     let stream = tokio::task::spawn_blocking(move || engine.connect(machine)).await??;
     stream.set_nonblocking(true)?;
-    Ok(UnixStream::from_std(stream)?)
+
+    let count = move |bytes: &[u8]| _ = input_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+    Ok(InspectWriter::new(UnixStream::from_std(stream)?, count))
 }
 
 #[cfg(test)]

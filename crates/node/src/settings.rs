@@ -78,6 +78,8 @@ pub struct MachineSettings {
     pub is_way_out_borrowed: bool,
     /// Whether the node has room only for children that start at their first use. The fork fails if they cannot wait for that.
     pub must_start_later: bool,
+    /// The first lease of a machine that is resumed or moved, and that a standby may take over.
+    pub lease: Option<tokio::time::Instant>,
 }
 
 /// A machine's access to the outside.
@@ -180,12 +182,23 @@ pub struct Record {
     /// Whether the machine was restored from a backup, and its earlier cluster may still resume it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_held: bool,
+    /// Whether this is the last save of a machine that has lost its node. It may have run on after that save.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_recovered: bool,
     /// The versions of the volumes that the machine writes to, at its move, pause or checkpoint, by their names in `terms`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub written_versions: BTreeMap<String, Digest>,
 }
 
 impl Record {
+    /// Gives a paused machine another lifetime, which begins with its resume.
+    pub fn set_lifetime(&mut self, lifetime_ms: Option<u64>) {
+        if lifetime_ms.is_some() {
+            self.terms.lifetime_ms = lifetime_ms;
+            self.ends_unix_ms = None;
+        }
+    }
+
     /// Returns the machine's allow and deny lists, which may be empty.
     #[must_use]
     pub fn egress_lists(&self) -> Egress {
@@ -285,6 +298,7 @@ impl MachineSettings {
             is_replacement: false,
             is_way_out_borrowed: false,
             must_start_later: false,
+            lease: None,
         })
     }
 
@@ -338,6 +352,11 @@ impl MachineSettings {
         settings.original.clone_from(&record.original);
         for (ports, host_port) in settings.ports.iter_mut().zip(&record.host_ports) {
             ports.prefer(*host_port);
+        }
+
+        // Only a pause starts a lifetime again.
+        if let Some(ends_unix_ms) = record.ends_unix_ms.filter(|_| record.is_recovered) {
+            settings.lifetime = Some(Duration::from_millis(ends_unix_ms.saturating_sub(crate::now_ms())));
         }
         Ok(Self { ids: vec![record.id], name: record.name.clone(), was: Some(Arc::new(record)), ..settings })
     }

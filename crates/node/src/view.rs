@@ -97,7 +97,14 @@ pub fn machine_answer(service: &Service, view: MachineView) -> MachineAnswer {
     let digest = service.images().digests().get(&facts.image).copied();
     let machine = machine(&facts, digest, |_| here.as_ref().map(engine::Residency::settled_percent));
     let cpu = service.machines().cpu_of(facts.class);
-    MachineAnswer { machine, usage, residency: here.as_ref().map(residency), console, cpu: Some((&cpu).into()) }
+    MachineAnswer {
+        machine,
+        usage,
+        residency: here.as_ref().map(residency),
+        console,
+        cpu: Some((&cpu).into()),
+        protection: None,
+    }
 }
 
 /// Converts an in-memory image to its API type.

@@ -20,6 +20,7 @@ use machines::groups::CopyRequest;
 use machines::history::HistoryRequest;
 use machines::networks::{NetworkRequest, NetworkUses};
 use machines::rollbacks::ReturnRequest;
+use machines::survival::StandbyRequest;
 use membership::forward::Forwarded;
 use membership::peers::MachineRequest;
 use storage::bucket::UnusedRequest;
@@ -116,6 +117,16 @@ pub(crate) async fn handle_history_request(
 ) -> Result<Json<Option<Record>>, ApiError> {
     drop(turn);
     Ok(Json(app.services().history_requests.handle_history_request(request).await?))
+}
+
+/// Keeps or removes a save of another node's machines, or renews their lease.
+pub(crate) async fn handle_standby_request(
+    Shared(app): Shared<App>,
+    Extension(from): Extension<Forwarded>,
+    LargeJsonBody(request, turn): LargeJsonBody<StandbyRequest>,
+) -> Result<Json<()>, ApiError> {
+    drop(turn);
+    Ok(Json(app.services().standby.handle_request(from.node, request).await?))
 }
 
 /// Starts copies of a group. The request has the history of each member.

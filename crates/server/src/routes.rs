@@ -12,6 +12,7 @@ use ::machines::groups::CopyRequest;
 use ::machines::history::HistoryRequest;
 use ::machines::networks::NetworkRequest;
 use ::machines::rollbacks::ReturnRequest;
+use ::machines::survival::StandbyRequest;
 use ::node::events::Range;
 use ::node::metrics;
 use ::tenants::accounts::Survey;
@@ -184,6 +185,7 @@ fn declare_routes() -> Routes {
 
     routes.internal(Need::Node, Method::POST, MachineRequest::PATH, post(between::handle_machine_request));
     routes.internal(Need::Node, Method::POST, HistoryRequest::PATH, post(between::handle_history_request));
+    routes.internal(Need::Node, Method::POST, StandbyRequest::PATH, post(between::handle_standby_request));
     routes.internal(Need::Node, Method::POST, PublishRequest::PATH, post(between::publish_volume));
     routes.internal(Need::Node, Method::POST, ConfirmRequest::PATH, post(between::confirm_copy));
     routes.internal(Need::Node, Method::POST, ReferencesRequest::PATH, post(between::references));

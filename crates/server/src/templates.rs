@@ -224,7 +224,7 @@ pub(crate) async fn connect(
         ApiError::internal()
     };
     guest.set_nonblocking(true).map_err(failed)?;
-    let guest = UnixStream::from_std(guest).map_err(failed)?;
+    let guest = app.services().protector.holding(id, Box::new(UnixStream::from_std(guest).map_err(failed)?));
     tokio::spawn(async move {
         match upgrade.await {
             Ok(client) => relay(client, guest).await,

@@ -14,6 +14,7 @@ pub mod paused;
 pub mod references;
 pub mod registries;
 pub mod saved;
+pub mod standby;
 pub mod store;
 pub mod tags;
 pub mod templates;

@@ -10,6 +10,7 @@ use store::Store;
 use types::{FullName, Secret};
 
 use crate::saved::SavedMachine;
+use crate::standby::Save;
 
 /// Checks that no other object needs a template.
 pub(crate) fn check_not_a_part(state: &State, name: &FullName) -> Result<(), OperationError> {
@@ -29,8 +30,14 @@ pub(crate) fn check_not_a_part(state: &State, name: &FullName) -> Result<(), Ope
 
 /// Checks that a name is not the image of a machine that is paused or saved only on this node.
 pub(crate) fn check_not_saved(store: &Store, name: &FullName) -> Result<(), OperationError> {
-    let Some(id) = names::paused_machine(&name.name).filter(|_| SavedMachine::owns(store, name)) else { return Ok(()) };
-    let message = format!("{name} is part of paused machine {id}");
+    let Some(id) = names::paused_machine(&name.name) else { return Ok(()) };
+    let message = if SavedMachine::owns(store, name) {
+        format!("{name} is part of paused machine {id}")
+    } else if Save::owns(store, name) {
+        format!("{name} is the last save of machine {id}")
+    } else {
+        return Ok(());
+    };
     Err(OperationError::new(ErrorCode::Refused, message, "remove the machine with `farfork rm`"))
 }
 

@@ -34,6 +34,9 @@ pub struct SavedMachine {
     /// Whether the machine was paused outside a cluster, rather than saved by a stop. A start does not resume it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_paused: bool,
+    /// Whether another node was the machine's standby, and may have taken it over since.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_leased: bool,
     /// Idempotency key of the log entry that records the machine.
     pub key: Uuid,
 }
@@ -43,6 +46,13 @@ impl SavedMachine {
     #[must_use]
     pub fn no_authority() -> Digest {
         Digest::of(b"")
+    }
+
+    /// Describes a machine that a node outside a cluster has saved.
+    #[must_use]
+    pub fn standalone(node: NodeId, image: ImageKey, record: Record, is_paused: bool) -> Self {
+        let authority = Self::no_authority();
+        Self { authority, node, image, record, was_moving: false, is_paused, was_leased: false, key: Uuid::now_v7() }
     }
 
     /// Looks up a saved machine.

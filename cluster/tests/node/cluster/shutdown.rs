@@ -78,7 +78,7 @@ fn real_machines_leave_a_stopping_node_and_are_saved_without_a_quorum() {
     cluster.wait(2);
     cluster.start(2);
     let listed = cluster.node(2).cli(&["ls", "--quiet"]);
-    assert!(listed.out.is_empty() && listed.err.contains("was saved in a stop"), "{listed:?}");
+    assert!(listed.out.is_empty() && listed.err.contains("it resumes by itself"), "{listed:?}");
 
     cluster.start(0);
     in_time("the machine is resumed", || linux::exec(cluster.node(2), &saved[0], "true").code == Some(0));

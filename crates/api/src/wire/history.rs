@@ -23,11 +23,11 @@ pub struct Event {
     /// Time of the event, in milliseconds since 1970.
     pub unix_ms: u64,
     /// For a `fork`, the image's digest; for a `branch`, `merge` or `adopt`, the other machine's ID; for a `rollback`, the
-    /// checkpoint's ID; for a `move`, the name of the previous node.
+    /// checkpoint's ID; for a `move` or a `recover`, the name of the previous node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<String>,
     /// The message of a checkpoint; for a `fork`, the name of the template, if it still exists; for an `adopt` outside a
-    /// cluster, the template with the replaced state.
+    /// cluster, the template with the replaced state; for a `recover`, the time of the save, as in RFC 3339.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
     /// ID of the frozen state that a `branch` or `rollback` started from. The children of one branch share it.
@@ -51,7 +51,7 @@ pub struct GroupPart {
     pub networks: Vec<String>,
 }
 
-/// Kind of an event: `fork`, `branch`, `checkpoint`, `rollback`, `merge`, `adopt` or `move`.
+/// Kind of an event: `fork`, `branch`, `checkpoint`, `rollback`, `merge`, `adopt`, `move` or `recover`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema, strum::IntoStaticStr)]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
@@ -70,6 +70,8 @@ pub enum EventKind {
     Adopt,
     /// The machine moved to another node.
     Move,
+    /// The machine returned to its last save, after the loss of its node.
+    Recover,
 }
 
 /// Outbound traffic of one machine with one destination. No rollback can take it back.

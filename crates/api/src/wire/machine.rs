@@ -226,8 +226,8 @@ pub struct MachinesAnswer {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub lost: Vec<NodeId>,
-    /// IDs of machines that a stopping node has saved to its own disk, and that the cluster has not recorded as paused yet. They
-    /// resume once their node reaches a quorum. The query's filters do not apply.
+    /// IDs of machines that exist only as saves, and will resume by themselves: those that a stopping node has saved without a
+    /// quorum, and those that wait for their standby after the loss of their node. The query's filters do not apply.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub saved: Vec<MachineId>,
@@ -251,4 +251,26 @@ pub struct MachineAnswer {
     /// CPU that the machine's guest sees.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu: Option<Cpu>,
+    /// Whether the machine would survive the loss of its node, if it is running.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub protection: Option<Protection>,
+}
+
+/// Protection of a machine against the loss of its node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Protection {
+    /// Whether the standby has a save with every change that was acknowledged.
+    pub is_protected: bool,
+    /// Whether the guest is stopped, because its node reaches neither its standby nor a quorum.
+    pub is_suspended: bool,
+    /// ID of the node that has the machine's last save. It is the machine's own node if no other can take that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub standby: Option<NodeId>,
+    /// Time of that save, in milliseconds since 1970.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub saved_unix_ms: Option<u64>,
+    /// Why the machine is not protected.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
 }

@@ -51,7 +51,9 @@ pub use jobs::{
     TaskCounts, TaskFrom, TaskLog, TaskOf, TaskResult, TaskRun, Work,
 };
 pub use lifecycle::Lifecycle;
-pub use machine::{EndedBecause, LifetimeRequest, Listed, Machine, MachineAnswer, MachinesAnswer, MachinesQuery, State};
+pub use machine::{
+    EndedBecause, LifetimeRequest, Listed, Machine, MachineAnswer, MachinesAnswer, MachinesQuery, Protection, State,
+};
 pub use network::{
     CopiesAnswer, CopyGroupRequest, CreateNetworkRequest, Group, GroupMember, GroupSnapshot, GroupSnapshotsAnswer, Joined,
     Network, NetworkJoin, NetworkMember, NetworksAnswer, ResumeGroupRequest, SetNetworksRequest,

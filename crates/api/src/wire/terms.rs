@@ -39,6 +39,10 @@ pub struct Terms {
     /// all these networks are internal and the request does not set `network`. Needs a cluster, and is not allowed in a branch.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<super::NetworkJoin>,
+    /// Whether a Linux guest is saved to a standby once it is owned, so that it survives the loss of its node. True by default; a
+    /// branch inherits the value.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub survive: Option<bool>,
 }
 
 /// Limits on how fast a machine may use its host. A machine that reaches one is slowed down.

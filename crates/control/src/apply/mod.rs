@@ -10,6 +10,7 @@ mod nodes;
 mod owned;
 mod paused;
 mod pools;
+mod protections;
 mod records;
 mod tasks;
 mod tenants;
@@ -112,6 +113,21 @@ fn execute(state: &mut State, command: &Command) -> CommandResult {
         Command::Transfer { node, incarnation, transfers } => {
             all_or_none(state, transfers, |state, transfer| owned::transfer(state, *node, *incarnation, transfer))
         }
+        Command::Protect { node, incarnation, standby, machines } => {
+            nodes::check_incarnation(state, *node, *incarnation)?;
+            all_or_none(state, machines, |state, (machine, epoch)| {
+                protections::protect(state, *node, *standby, *machine, *epoch)
+            })
+        }
+        Command::Unprotect { node, machines } => {
+            for (machine, epoch) in machines {
+                protections::unprotect(state, *node, *machine, *epoch);
+            }
+            Ok(CommandResponse::Done)
+        }
+        Command::Promote { node, incarnation, promotions } => {
+            all_or_none(state, promotions, |state, promotion| protections::promote(state, *node, *incarnation, promotion))
+        }
         Command::Replace { old, new, proven } => {
             nodes::replace(state, *old, (*new, *proven)).inspect(|_| volumes::hand_over(state, *old, Some(*new)))
         }
@@ -167,6 +183,7 @@ fn atomically(state: &mut State, change: impl FnOnce(&mut State) -> CommandResul
 /// place of `survivor`. All earlier members are revoked. `proven` is the digest of the new node's key.
 pub fn recover(state: &mut State, survivor: NodeId, (new, proven): (NodeId, Digest)) {
     volumes::hand_over(state, survivor, Some(new));
+    protections::hand_over(state, survivor, new);
     let replaced = Replaced { by: new, proven, role: Role::Voter, is_cordoned: false, is_draining: false };
     state.replaced.insert(survivor, replaced);
     // Some nodes have been admitted without having registered yet, and removed ones could register again.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use types::{Digest, Epoch, Guard, Name, NodeId, Reason};
 
-use super::{CommandResult, TOKEN_TERM, owned, tasks};
+use super::{CommandResult, TOKEN_TERM, owned, protections, tasks};
 use crate::command::{CommandResponse, Refusal};
 use crate::state::format::WITH_CATALOG;
 use crate::state::{
@@ -155,6 +155,7 @@ pub(super) fn revoke(state: &mut State, id: NodeId) -> CommandResult {
     clear_assignments(state, id);
     owned::lose_all(state, id, Cause::Departure);
     state.nodes.remove(&id);
+    protections::lose_standby(state, id);
     state.pools.workers.remove(&id);
     // Start a new epoch, so that all read permissions of the revoked node belong to earlier epochs.
     state.next_epoch();
@@ -200,6 +201,8 @@ pub(super) fn replace(state: &mut State, old: NodeId, (new, proven): (NodeId, Di
         if let Some(&worker) = state.pools.workers.get(&old) {
             state.pools.workers.insert(new, Worker { proven, ..worker });
         }
+        protections::hand_over(state, old, new);
+
         // The node has lost its record of past votes, so its old ID must never vote again.
         revoke(state, old)?;
     }
@@ -221,6 +224,7 @@ pub(super) fn remove(state: &mut State, id: NodeId) -> CommandResult {
     }
     owned::lose_all(state, id, Cause::Departure);
     state.nodes.remove(&id);
+    protections::lose_standby(state, id);
     state.removed.insert(id, last);
     Ok(CommandResponse::Done)
 }

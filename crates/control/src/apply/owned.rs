@@ -69,13 +69,18 @@ pub(super) fn transfer(state: &mut State, node: NodeId, incarnation: u64, transf
             check_new(state, machine, &tenant, name.as_ref())?;
             Place::On { node, incarnation, is_described: to == Target::Running }
         }
+        Target::Ended(Cause::Restart) if state.protections.contains_key(&machine) => {
+            set_place(state, machine, state.owned[&machine].place);
+            state.protections.change(&machine, |protection| protection.is_abandoned = true);
+            return Ok(CommandResponse::Done);
+        }
         // A node that returns without a machine only confirms its loss.
         Target::Ended(Cause::Restart) if let Some(end) = before.and_then(|before| before.place.end()) => {
             Place::Ended(End { certain_since: Some(state.time), ..end })
         }
         Target::Ended(cause) => Place::Ended(End { node, at: state.time, cause, certain_since: Some(state.time) }),
         Target::Forgotten => {
-            state.owned.remove(&machine);
+            forget(state, machine);
             return Ok(CommandResponse::Done);
         }
     };
@@ -146,13 +151,26 @@ pub(super) fn hand_back(state: &mut State, machine: MachineId, from: NodeId, to:
     Ok(())
 }
 
-/// Ends the machines of a node that was declared lost, or has left the cluster.
+/// Ends the machines of a node that was declared lost, or has left the cluster. Those with a standby are left to that.
 pub(super) fn lose_all(state: &mut State, node: NodeId, cause: Cause) {
     let certain_since = (cause == Cause::Departure).then_some(state.time);
     for machine in state.owned.of_node(node).collect::<Vec<_>>() {
+        // The new epoch refuses a promotion that was decided during an earlier loss of the node.
+        if state.protections.contains_key(&machine) {
+            let epoch = state.next_epoch();
+            state.owned.change(&machine, |listed| Arc::make_mut(listed).epoch = epoch);
+            continue;
+        }
+
         let end = state.owned[&machine].place.end().unwrap_or(End { node, at: state.time, cause, certain_since });
         set_place(state, machine, Place::Ended(End { certain_since, ..end }));
     }
+}
+
+/// Removes a machine that no node has, and that has no end to list.
+pub(super) fn forget(state: &mut State, machine: MachineId) {
+    state.owned.remove(&machine);
+    state.protections.remove(&machine);
 }
 
 /// Lists the machines that were paused before the log had owners. Of two with one name, the younger keeps it.
@@ -213,7 +231,8 @@ fn check_new(state: &State, machine: MachineId, tenant: &Tenant, name: Option<&N
     Ok(())
 }
 
-fn set_place(state: &mut State, machine: MachineId, place: Place) {
+/// Gives a listed machine a place and a new epoch.
+pub(super) fn set_place(state: &mut State, machine: MachineId, place: Place) {
     if let Some(listed) = state.owned.get(&machine) {
         let Owned { tenant, name, networks, .. } = Owned::clone(listed);
         set(state, machine, Facts { tenant, name, networks }, place);
@@ -225,6 +244,9 @@ fn set(state: &mut State, machine: MachineId, facts: Facts, place: Place) {
     let Facts { tenant, mut name, networks } = facts;
     if place.end().is_none() {
         name.take_if(|name| state.owned.named(&tenant, name).is_some_and(|holder| holder != machine));
+        state.protections.change(&machine, |protection| protection.is_abandoned = false);
+    } else {
+        state.protections.remove(&machine);
     }
 
     let description = state.owned.get(&machine).and_then(|listed| listed.description.clone());

@@ -53,7 +53,7 @@ pub(super) fn step(state: &mut State, machine: MachineId, image: &ImageKey, node
             if *step == PauseStep::Resumed {
                 owned::resume(state, machine, node);
             } else {
-                state.owned.remove(&machine);
+                owned::forget(state, machine);
             }
             return Ok(CommandResponse::Done);
         }

@@ -66,6 +66,15 @@ impl fmt::Display for Command {
                 write!(f, "owners, by node {node}:")?;
                 transfers.iter().try_for_each(|transfer| write!(f, " {} {:?}", transfer.machine, transfer.to))
             }
+            Self::Protect { node, standby, machines, .. } => {
+                write!(f, "node {standby} protects machines of node {node}:")?;
+                machines.iter().try_for_each(|(machine, _)| write!(f, " {machine}"))
+            }
+            Self::Unprotect { node, machines } => write!(f, "node {node} takes the standbys from {} machines", machines.len()),
+            Self::Promote { node, promotions, .. } => {
+                write!(f, "standby {node} takes over:")?;
+                promotions.iter().try_for_each(|promotion| write!(f, " {}", promotion.machine))
+            }
             Self::Volume { tenant, node, step } => write!(f, "volumes of {tenant}, by node {node}: {step:?}"),
             Self::History { node, step } => write!(f, "histories, by node {node}: {step:?}"),
             Self::Catalog { step: super::CatalogStep::AddJob(job, _), .. } => write!(f, "job {job} is restored"),

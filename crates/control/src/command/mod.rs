@@ -14,7 +14,7 @@ pub use refusal::Refusal;
 use crate::clock::Tick;
 use crate::state::{
     HistoryStep, ImageFacts, ImageKey, Job, JobId, JobSpec, NodeFacts, Outcome, Output, OutputGroup, PauseStep, PoolStep,
-    Resources, Rights, Role, TenantStep, Transfer, VolumeStep,
+    Promotion, Resources, Rights, Role, TenantStep, Transfer, VolumeStep,
 };
 
 /// One entry of the log.
@@ -327,6 +327,33 @@ pub enum Command {
         /// The changes.
         transfers: Vec<Transfer>,
     },
+    /// Gives machines a standby that has saves of them: all, or none. Format 10.
+    Protect {
+        /// The owner of the machines.
+        node: NodeId,
+        /// The node's incarnation.
+        incarnation: u64,
+        /// The standby.
+        standby: NodeId,
+        /// Each machine, with its epoch as the node knows it.
+        machines: Vec<(MachineId, Epoch)>,
+    },
+    /// Takes their standbys from those of some machines that still have these epochs. Format 10.
+    Unprotect {
+        /// The owner of the machines, or their standby.
+        node: NodeId,
+        /// Each machine, with its epoch as the node knows it.
+        machines: Vec<(MachineId, Epoch)>,
+    },
+    /// Turns orphaned machines into paused ones: all, or none. Format 10.
+    Promote {
+        /// The standby of the machines.
+        node: NodeId,
+        /// The node's incarnation.
+        incarnation: u64,
+        /// The machines, with their saves.
+        promotions: Vec<Promotion>,
+    },
 }
 
 /// The record of a new checkpoint.
@@ -453,6 +480,9 @@ impl Command {
             | Self::MoveGroup { node, .. }
             | Self::Checkpoint { node, .. }
             | Self::Transfer { node, .. }
+            | Self::Protect { node, .. }
+            | Self::Unprotect { node, .. }
+            | Self::Promote { node, .. }
             | Self::Volume { node, .. }
             | Self::History { node, .. }
             | Self::Catalog { node, .. }

@@ -11,6 +11,7 @@
 //! | 7 | the removal of idempotency keys; copies and checkpoints of machines that write to volumes; steps of groups; builds by `submit` users | those, the byte 7, the parts of format 6, the versions of those checkpoints, and the tenants with such builds |
 //! | 8 | a checkpoint and its image in one entry | those, the byte 8, and the parts of format 7 |
 //! | 9 | the owners of machines | those, the byte 9, the parts of format 7, and the owned machines |
+//! | 10 | the standbys of machines | those, the byte 10, the parts of format 9, and the standbys |
 //!
 //! A state is always written in the newest format. It must come last in any encoding that contains one.
 
@@ -22,7 +23,7 @@ use super::{NodeFacts, State};
 /// Name of the node label that gives the node's log format. The first release, with format 1, did not have it.
 pub const LOG_FORMAT: &str = "farfork-log-format";
 /// The format of this build. All running nodes of a cluster have the same format.
-pub const NEWEST: u8 = WITH_OWNERS;
+pub const NEWEST: u8 = WITH_STANDBYS;
 /// The remedy for a node whose format differs from its cluster's.
 pub const UPGRADE_ALL_NODES: &str = "give all nodes the same version of farfork: pause all machines unless the nodes preserve them, \
     stop all nodes, replace the program, and start them";
@@ -35,6 +36,7 @@ const WITH_TENANTS: u8 = 5;
 pub(crate) const WITH_CATALOG: u8 = 6;
 pub(crate) const WITH_KEY_REMOVAL: u8 = 7;
 pub(crate) const WITH_OWNERS: u8 = 9;
+const WITH_STANDBYS: u8 = 10;
 
 impl State {
     /// Returns whether all nodes have registered with at least this format. The rules that a format has added apply only from then
@@ -61,17 +63,31 @@ struct Owned(#[serde(deserialize_with = "State::deserialize")] State);
 
 impl Serialize for State {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let Self { paused, volumes, histories, tenants, output_copies, recovered_by, pools, records, owned, .. } = self;
+        let Self { paused, volumes, histories, tenants, output_copies, recovered_by, pools, records, .. } = self;
         let added = (&volumes.checkpointed, &tenants.submit_builds);
 
-        (Borrowed(self), NEWEST, paused, volumes, histories, tenants, output_copies, recovered_by, pools, records, added, owned)
+        (
+            Borrowed(self),
+            NEWEST,
+            paused,
+            volumes,
+            histories,
+            tenants,
+            output_copies,
+            recovered_by,
+            pools,
+            records,
+            added,
+            &self.owned,
+            &self.protections,
+        )
             .serialize(to)
     }
 }
 
 impl<'de> Deserialize<'de> for State {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        from.deserialize_tuple(12, Parts)
+        from.deserialize_tuple(13, Parts)
     }
 }
 
@@ -114,6 +130,9 @@ impl<'de> Visitor<'de> for Parts {
         }
         if format >= WITH_OWNERS {
             state.owned = parts.next_element()?.ok_or_else(|| Error::invalid_length(11, &self))?;
+        }
+        if format >= WITH_STANDBYS {
+            state.protections = parts.next_element()?.ok_or_else(|| Error::invalid_length(12, &self))?;
         }
         Ok(state)
     }

@@ -9,6 +9,7 @@ pub mod node;
 pub mod owned;
 pub mod paused;
 pub mod pool;
+pub mod protection;
 pub mod record;
 pub mod sketch;
 pub mod table;
@@ -35,6 +36,7 @@ pub use node::{CapacityLease, Life, Node, NodeFacts, Replaced, Resources, Role, 
 pub use owned::{Cause, Description, End, NETWORK_KEY_PREFIX, Owned, OwnedMachines, Place, Target, Transfer};
 pub use paused::{NAME_LABEL, PauseStep, Paused, PausedMachines};
 pub use pool::{Pool, PoolStep, Pools, Worker};
+pub use protection::{Promotion, Protection, Protections};
 pub use record::{RecordChange, Records};
 pub use sketch::Sketch;
 pub use table::Table;
@@ -100,6 +102,9 @@ pub struct State {
     /// The machines that have an owner, are paused, or have ended lately.
     #[serde(skip)]
     pub owned: OwnedMachines,
+    /// The standbys of owned machines.
+    #[serde(skip)]
+    pub protections: Protections,
 }
 
 /// The cached response to a request with an idempotency key.

@@ -242,6 +242,15 @@ impl State {
         }
     }
 
+    /// Returns whether a listed machine is on a node, or has ended there. It has then run nowhere else since that node had it.
+    #[must_use]
+    pub fn is_last_owner(&self, machine: MachineId, node: NodeId) -> bool {
+        match self.owned.get(&machine).map(|listed| listed.place) {
+            Some(Place::On { node: last, .. } | Place::Ended(End { node: last, .. })) => self.current_id(last) == node,
+            Some(Place::Paused) | None => false,
+        }
+    }
+
     /// Returns the members of a private network that are on a node, each with that node.
     pub fn running_members<'a>(
         &'a self,

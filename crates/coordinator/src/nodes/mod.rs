@@ -165,7 +165,9 @@ impl Nodes {
             Change::Remove => Command::Remove { node },
         };
         let leaves = matches!(change, Change::Revoke | Change::Remove);
-        let machines = if leaves { Vec::from_iter(member.consensus.stale().owned.of_node(node)) } else { Vec::new() };
+        let state = member.consensus.stale();
+        let is_lost = |id: &MachineId| leaves && state.standby_of(*id).is_none_or(|standby| standby == node);
+        let machines = Vec::from_iter(state.owned.of_node(node).filter(is_lost));
         let Err(error) = propose_change(member, command).await else {
             let outputs = if leaves { lost_outputs(&member.consensus.stale(), node) } else { Vec::new() };
             return Ok(describe_lost(&machines).into_iter().chain(outputs).collect());

@@ -5,6 +5,7 @@ use api::wire::{ForkRequest, RateLimits};
 /// Completes the request for a branch with the limits of its parent.
 pub(crate) fn inherit(request: &mut ForkRequest, parent: &node::registry::Machine) {
     request.limit_bytes = request.limit_bytes.or(parent.limit_bytes);
+    request.terms.survive = request.terms.survive.or(parent.terms.survive);
     if let Some(template) = parent.terms.template() {
         request.terms.labels.insert(api::rules::TEMPLATE_LABEL.to_owned(), template);
     }

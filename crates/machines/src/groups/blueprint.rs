@@ -36,6 +36,8 @@ pub(super) struct Blueprint {
     deny: Vec<String>,
     limit_bytes: Option<u64>,
     rate_limits: RateLimits,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    survive: Option<bool>,
 }
 
 impl Blueprint {
@@ -55,6 +57,7 @@ impl Blueprint {
             deny,
             limit_bytes: machine.limit_bytes,
             rate_limits: machine.terms.rate_limits,
+            survive: machine.terms.survive,
         })
     }
 
@@ -92,6 +95,7 @@ impl Blueprint {
             labels: labels.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value.clone()?))).collect(),
             egress: (lists != Egress::default()).then_some(lists),
             rate_limits: self.rate_limits,
+            survive: self.survive,
             networks: self.networks.clone(),
             at_end: if self.keep_paused.is_some() { AtEnd::Pause } else { AtEnd::Kill },
             ..Terms::default()

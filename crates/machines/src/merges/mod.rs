@@ -346,9 +346,12 @@ impl Merges {
 
         let machines = self.local.service().machines();
         match merged {
-            Some(merged) => Ok(machines.add_merge(&guard, event, effects, merged)?),
-            None => Ok(machines.add_event(&guard, event, effects)?),
+            Some(merged) => machines.add_merge(&guard, event, effects, merged)?,
+            None => machines.add_event(&guard, event, effects)?,
         }
+
+        drop(guard);
+        self.histories.locator().protector.hold(id).await
     }
 
     /// Saves a temporary machine as a state of a merge's source.

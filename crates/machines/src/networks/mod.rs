@@ -37,7 +37,7 @@ use types::{Digest, MachineId, Name, NodeId, Secret, Tenant};
 pub(crate) use survey::Reservation;
 use survey::{Member, Purpose, Surveyor};
 pub use survey::{NetworkRequest, NetworkUses};
-pub(crate) use units::Unit;
+pub(crate) use units::{GROUP_MAX, Unit};
 
 use crate::owners::{Claim, Owners};
 

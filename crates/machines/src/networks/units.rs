@@ -22,7 +22,7 @@ use super::survey::{self, Member, NetworkRequest, Purpose, Reservation};
 use super::{HOLD_POLL_INTERVAL, HOLD_TIMEOUT, Networks, contended, find, parse_any_name};
 
 /// Maximum number of members of a group that is copied, paused or moved.
-const GROUP_MAX: usize = 256;
+pub(crate) const GROUP_MAX: usize = 256;
 
 /// The machines of this node that an operation treats as one.
 #[derive(Clone, Debug, derive_more::Display)]

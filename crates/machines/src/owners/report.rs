@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use api::ErrorCode;
-use api::wire::{ClusterEvent, Lifecycle};
+use api::wire::{ClusterEvent, EventKind, Lifecycle};
 use control::State;
 use control::command::Refusal;
 use control::state::{Cause, Owned, Place, Target, Transfer};
@@ -18,17 +18,20 @@ use membership::owned::{Entry, StopReport};
 use membership::{ClusterError, Membership, OperationError};
 use node::registry::Machine;
 use node::{NodeError, Service, ShortId};
+use serde::{Deserialize, Serialize};
 use storage::saved::SavedMachine;
-use types::{FullName, MachineId, Name};
+use types::{FullName, MachineId, Name, NodeId, Reason};
 use uuid::Uuid;
 
 use super::{Owners, names_of};
 use crate::events::event;
 
+/// Interval between comparisons, and the time that each machine of this node adds to it.
 const INTERVAL: Duration = Duration::from_millis(200);
+const INTERVAL_PER_MACHINE: Duration = Duration::from_micros(100);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Age at which any machine of a user is listed.
-const OWNED_AGE: Duration = Duration::from_secs(30);
+pub(crate) const OWNED_AGE: Duration = Duration::from_secs(30);
 /// Age at which a machine with a name is listed, if its fork was cancelled before it has claimed the machine.
 const NAMED_AGE: Duration = Duration::from_secs(5);
 /// An entry takes no more machines once it has about this many bytes. It must stay below the limit of 1 MiB for requests.
@@ -36,6 +39,16 @@ const BATCH_BYTES: usize = 256 << 10;
 const TRANSFER_BYTES: usize = 256;
 /// Time for which a request that needs no quorum waits for its report.
 const PROMPT_TIMEOUT: Duration = Duration::from_secs(1);
+
+const RELEASED_KIND: &str = "released-machines-1";
+const RELEASED_KEY: &str = "last";
+
+/// The last process of this node whose stop was meant to kill its machines.
+#[derive(Serialize, Deserialize)]
+struct Released {
+    node: NodeId,
+    incarnation: u64,
+}
 
 /// The state of a machine in the registry.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -73,8 +86,21 @@ impl Owners {
                 tracing::debug!(%error, "cannot report this node's machines; will retry");
                 tokio::time::sleep(RETRY_DELAY).await;
             }
-            tokio::time::sleep(INTERVAL).await;
+
+            let counts = self.local.service().counts();
+            let count = u32::try_from(counts.running + counts.ended).unwrap_or(u32::MAX);
+            tokio::time::sleep(INTERVAL + INTERVAL_PER_MACHINE * count).await;
         }
+    }
+
+    /// Records that the machines of this process must not return from their saves. Does nothing outside a cluster.
+    pub(crate) async fn release_at_next_start(&self) -> Result<(), NodeError> {
+        let Ok(member) = self.local.member() else { return Ok(()) };
+        let released = Released { node: member.node(), incarnation: member.capacity.incarnation() };
+        self.local
+            .host()
+            .work(move |service| Ok(service.images().store().notes().put(RELEASED_KIND, RELEASED_KEY, &released)?))
+            .await
     }
 
     /// Ends the reports. The machines that the node kills on its way out are lost with it, and not killed on request.
@@ -188,15 +214,30 @@ impl Owners {
             return None;
         }
 
+        // The next step is up to its standby.
+        if known.as_ref().is_none_or(|machine| machine.exit.is_some())
+            && state.protections.get(&id).is_some_and(|protection| protection.is_abandoned)
+        {
+            return None;
+        }
+
         let listed = state.owned.get(&id).map(Arc::as_ref);
         match known {
             Some(machine) => self.difference_of_known(state, &machine, listed),
             None => {
                 let listed = listed.filter(|listed| listed.place.owner() == Some(member.node()))?;
                 let is_saved = SavedMachine::find(self.local.store(), id).is_some();
-                (!is_saved).then(|| Difference::Unreported(end_of_absent(state, id, listed, first_incarnation)))
+                let is_released = state.protections.contains_key(&id) && self.is_released(listed.place);
+                (!is_saved).then(|| Difference::Unreported(end_of_absent(state, id, listed, first_incarnation, is_released)))
             }
         }
+    }
+
+    /// Returns whether a stop has meant to kill the machines at this place.
+    fn is_released(&self, place: Place) -> bool {
+        let Place::On { node, incarnation, .. } = place else { return false };
+        let released: Option<Released> = self.local.store().notes().get(RELEASED_KIND, RELEASED_KEY);
+        released.is_some_and(|released| released.node == node && (1..=released.incarnation).contains(&incarnation))
     }
 
     fn difference_of_known(&self, state: &State, machine: &Machine, listed: Option<&Owned>) -> Option<Difference> {
@@ -208,7 +249,8 @@ impl Owners {
         let is_in_transition = !machine.is_live() || machine.is_starting() || machine.lifecycle != Lifecycle::Running;
         let to = match place {
             _ if !has_ended && is_in_transition => return None,
-            Some(place) if !place.is_open_to(own) => return Some(Difference::Superseded),
+            _ if has_continued(state, machine, own) => return Some(Difference::Superseded),
+            Some(_) if is_recoverable(machine) && state.protections.contains_key(&id) => Target::Ended(Cause::Restart),
             Some(place) if has_ended && place.owner().is_some() => Target::Ended(Cause::Exit),
             _ if has_ended => return None,
             _ if listed.is_some_and(|listed| is_current(listed, machine.terms.networks.len())) => return None,
@@ -253,9 +295,11 @@ impl Owners {
         Ok(())
     }
 
-    /// Removes this node's copy of a machine that has continued elsewhere. If that copy still runs, its state becomes a template.
+    /// Removes this node's copy of a machine that has continued elsewhere. If that copy still runs without a lease, its state
+    /// becomes a template.
     async fn give_way(&self, member: &Membership, id: MachineId) -> Result<(), OperationError> {
-        let is_elsewhere = |state: &State| state.owned.get(&id).is_some_and(|listed| !listed.place.is_open_to(member.node()));
+        let is_elsewhere =
+            |state: &State| self.local.machine(id).is_ok_and(|machine| has_continued(state, &machine, member.node()));
 
         // Usually the replica is only behind an arrival. The first read finds that out without the lock.
         if !is_elsewhere(&*member.read().await?) {
@@ -269,6 +313,13 @@ impl Owners {
         let machine = self.local.machine(id)?;
         if machine.exit.is_some() {
             self.local.service().machines().forget_ended(&guard);
+            return Ok(());
+        }
+
+        // Its standby has had all that it acknowledged.
+        if machine.lease.is_some() {
+            self.local.change_unlimited(&guard, Service::leave).await?;
+            tracing::info!(machine = %id, "freed a suspended machine that its standby has taken over");
             return Ok(());
         }
 
@@ -336,6 +387,19 @@ impl Owners {
     }
 }
 
+/// Returns whether a machine has ended only because the source of its move has failed. It returns from its last save.
+pub(crate) fn is_recoverable(machine: &Machine) -> bool {
+    machine.exit.as_ref().is_some_and(|exit| exit.ended.reason == Reason::PageSourceLost)
+        && machine.history.events.last().is_some_and(|event| event.kind == EventKind::Move)
+}
+
+/// Returns whether a machine of node `own` has continued without that node. One with a lease may also have ended since.
+fn has_continued(state: &State, machine: &Machine, own: NodeId) -> bool {
+    let id = machine.forked.id;
+    let has_lost_lease = machine.lease.is_some() && machine.exit.is_none() && !state.is_last_owner(id, own);
+    has_lost_lease || state.owned.get(&id).is_some_and(|listed| !listed.place.is_open_to(own))
+}
+
 /// Returns whether the log has all facts of a running machine. A machine joins a network only after a claim, so their number suffices.
 fn is_current(listed: &Owned, networks: usize) -> bool {
     matches!(listed.place, Place::On { is_described: true, .. }) && listed.networks.len() == networks
@@ -349,17 +413,19 @@ fn presence_of(machine: &Machine) -> Presence {
     let age = Duration::from_millis(node::now_ms().saturating_sub(node::unix_ms(machine.created)));
     let is_old = age >= if machine.name.is_some() { NAMED_AGE } else { OWNED_AGE };
     let has_more = machine.name.is_none() && (machine.private_address.is_some() || machine.writes_to_volume());
-    if machine.purpose.is_user() && (is_old || has_more) { Presence::Due } else { Presence::Young }
+    if machine.purpose.is_user() && (is_old || has_more || machine.lease.is_some()) { Presence::Due } else { Presence::Young }
 }
 
 /// Returns the end of a machine that the log gives to this node, and that this node does not have.
-fn end_of_absent(state: &State, id: MachineId, listed: &Owned, first_incarnation: u64) -> Transfer {
+fn end_of_absent(state: &State, id: MachineId, listed: &Owned, first_incarnation: u64, is_released: bool) -> Transfer {
     let was_ended = || Entry::decode(state, listed).is_some_and(|entry| entry.machine.ended.is_some());
     let to = match listed.place {
         // It was claimed, and has failed to start again.
         Place::On { .. } if was_ended() => Target::Ended(Cause::Exit),
         // Its parent has adopted it, or a client has killed it during a pause or a move.
         Place::On { incarnation, .. } if incarnation >= first_incarnation => Target::Forgotten,
+        // Unlike a restart, this leaves the machine to no standby.
+        _ if is_released => Target::Ended(Cause::Exit),
         _ => Target::Ended(Cause::Restart),
     };
 

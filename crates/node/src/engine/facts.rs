@@ -23,6 +23,15 @@ pub struct ForkOptions<'a> {
     pub waited: Duration,
 }
 
+/// Counters that grow while a machine works.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// A number that changes with each write to a disk.
+    pub changes: u64,
+    /// The CPU time that the guest has used, apart from that for the engine's own questions.
+    pub cpu: Duration,
+}
+
 /// A request for spare children, which were forked and given their identity in advance.
 #[derive(Clone, Copy, Debug)]
 pub struct SpareRequest {

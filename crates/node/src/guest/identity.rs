@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | fork of a template | the fork fails | the fork fails |
 //! | branch, fork of a snapshot | reported; only `rng` fails the fork | the fork fails |
-//! | resume | reported | reported |
+//! | resume, recovery | reported | reported |
 
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -258,11 +258,40 @@ pub fn reassign(
 #[must_use]
 pub fn resume(stream: UnixStream, reconnect: Reconnect<'_>, subject: Subject, link: Option<Link>, since: Instant) -> Readiness {
     let result = greet(stream, reconnect, RESUME_TIMEOUT).and_then(|client| update(client, subject, link, since));
-    result.unwrap_or_else(|error| {
-        tracing::warn!(machine = %subject.id, %error, "resumed without setting its clock and address");
-        let steps = vec![Step { name: "clock".to_owned(), took_us: 0, outcome: Outcome::Skipped(format!("failed: {error}")) }];
-        Readiness { after: since.elapsed(), link, was_gated: false, hostname: hostname(subject.namesake), steps }
-    })
+    result.unwrap_or_else(|error| unready(subject, link, since, &error))
+}
+
+/// Like [`resume`], for a guest that may have run on from this state before. It is reseeded, so that it does not repeat the random
+/// numbers of that run.
+#[must_use]
+pub fn recover(
+    stream: UnixStream,
+    reconnect: Reconnect<'_>,
+    subject: Subject,
+    link: Option<Link>,
+    since: Instant,
+) -> Readiness {
+    // An agent reseeds only when its ID changes, so it first gets another ID and nothing else.
+    let interim = Subject { id: MachineId::from_uuid(uuid::Uuid::now_v7()), ..subject };
+    let all_steps = [&["rng", "servers", "clock"][..], &NOT_ON_RESUME, &NETWORK_STEPS].concat();
+    let identities = [(interim, all_steps), (subject, vec!["hostname", "machine-id", MEMBER_CONNECTIONS])];
+
+    let mut stream = Some(stream);
+    let mut result = Err(AgentError::Gone);
+    for (subject, without) in identities {
+        let without = Vec::from_iter(without.into_iter().map(str::to_owned));
+        let connected = stream.take().or_else(reconnect).ok_or(AgentError::Gone);
+        let client = connected.and_then(|stream| greet(stream, reconnect, RESUME_TIMEOUT));
+        result = client.and_then(|client| send_identity(client, subject, link, &without, since));
+    }
+    result.map_or_else(|error| unready(subject, link, since, &error), |ready| ready.readiness)
+}
+
+/// Returns the report of a guest that continues although its agent has failed.
+fn unready(subject: Subject, link: Option<Link>, since: Instant, error: &AgentError) -> Readiness {
+    tracing::warn!(machine = %subject.id, %error, "resumed without setting its clock and address");
+    let steps = vec![Step { name: "clock".to_owned(), took_us: 0, outcome: Outcome::Skipped(format!("failed: {error}")) }];
+    Readiness { after: since.elapsed(), link, was_gated: false, hostname: hostname(subject.namesake), steps }
 }
 
 /// Sets the clock and the IP address of a guest that has its identity, and resets the connections that its new link cuts off.

@@ -41,7 +41,7 @@ use super::cpu::CpuChoice;
 use super::data::DataDirectory;
 use super::engine::{
     Ended, Engine, EngineError, ErrorKind, ForkOptions, ForkTimes, Forked, Freeze, Identify, ImageFacts, Machines, PoolFacts,
-    SpareRequest, Usage,
+    Progress, SpareRequest, Usage,
 };
 use super::guest::identity::Identified;
 use super::guest::quiet::quiet_time;
@@ -294,6 +294,14 @@ impl Machines for KvmEngine {
 
     fn interrupt(&self, machine: MachineId) -> Result<(), EngineError> {
         self.set_paused(machine, true, Jailed::interrupt)
+    }
+
+    fn set_lease(&self, machine: MachineId, until: Option<tokio::time::Instant>) -> Result<(), EngineError> {
+        self.running(machine)?.machine.set_lease(until.map(Instant::from)).map_err(pool_error)
+    }
+
+    fn progress(&self, machine: MachineId) -> Option<Progress> {
+        self.running(machine).ok()?.machine.progress()
     }
 
     fn fork(&self, image: ImageId, ids: &[MachineId], options: ForkOptions<'_>) -> Vec<Result<Forked, EngineError>> {

@@ -20,8 +20,9 @@ use vm::image::Image;
 use vm::pool::{ForkOptions, Jailed, Parked, PoolError, RateLimits};
 
 use super::errors::{pool_error, unknown_machine};
-use crate::engine::{EngineError, Identify};
+use crate::engine::{EngineError, Identify, Progress};
 use crate::guest::guest_error;
+use crate::guest::quiet::{Quiet, quiet_time};
 
 static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
 
@@ -46,6 +47,12 @@ struct State {
     limits: Option<RateLimits>,
     /// The CPU time of its earlier workers.
     earlier_cpu: Duration,
+    /// The CPU time in which its agent has answered whether it may be parked.
+    probe_cpu: Duration,
+    /// The disk writes of its earlier workers.
+    earlier_writes: u64,
+    /// The time from which its guest must not run.
+    lease: Option<Instant>,
 }
 
 /// The present form of a machine.
@@ -66,7 +73,16 @@ pub(super) struct Start {
 
 impl Parkable {
     pub(super) fn new(forked_as: MachineId, form: Form) -> Arc<Self> {
-        let state = State { form, used: Instant::now(), is_paused: false, limits: None, earlier_cpu: Duration::ZERO };
+        let state = State {
+            form,
+            used: Instant::now(),
+            is_paused: false,
+            limits: None,
+            earlier_cpu: Duration::ZERO,
+            probe_cpu: Duration::ZERO,
+            earlier_writes: 0,
+            lease: None,
+        };
         let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
         Arc::new(Self { forked_as, number, transition: Mutex::default(), state: Mutex::new(state) })
     }
@@ -85,6 +101,45 @@ impl Parkable {
     /// Returns the CPU time of the machine's earlier workers.
     pub(super) fn earlier_cpu(&self) -> Duration {
         self.state.lock().earlier_cpu
+    }
+
+    /// Returns the counters of the machine's work, or `None` if it has not started or was killed.
+    pub(super) fn progress(&self) -> Option<Progress> {
+        let state = self.state.lock();
+        let (writes, cpu) = match &state.form {
+            Form::Awake(jailed) => (jailed.disk_writes(), jailed.cpu_time().unwrap_or_default()),
+            Form::Parked(_) => (0, Duration::ZERO),
+            Form::Unstarted(_) | Form::Killed => return None,
+        };
+
+        Some(Progress {
+            changes: state.earlier_writes + writes,
+            cpu: (state.earlier_cpu + cpu).saturating_sub(state.probe_cpu),
+        })
+    }
+
+    /// Asks the machine's guest whether it is idle. The CPU time of that does not count as [progress](Self::progress).
+    pub(super) fn probe(&self, jailed: &Jailed) -> Quiet {
+        let before = jailed.cpu_time().unwrap_or_default();
+        let quiet = quiet_time(&|| jailed.connect(PORT).ok());
+
+        self.state.lock().probe_cpu += jailed.cpu_time().unwrap_or_default().saturating_sub(before);
+        quiet
+    }
+
+    /// Sets the time from which the guest must not run, for its present worker and for later ones.
+    pub(super) fn set_lease(&self, until: Option<Instant>) -> Result<(), PoolError> {
+        let mut state = self.state.lock();
+        if let Form::Awake(jailed) = &state.form {
+            jailed.set_lease(until)?;
+        }
+        state.lease = until;
+        Ok(())
+    }
+
+    /// Returns whether the machine's lease has ended.
+    pub(super) fn is_suspended(&self) -> bool {
+        self.state.lock().lease.is_some_and(|until| until <= Instant::now())
     }
 
     /// Returns the time of the last request, if the machine has a worker and its vCPUs run.
@@ -119,7 +174,7 @@ impl Parkable {
             Form::Killed => return Err(unknown_machine(self.forked_as)),
         };
 
-        self.change_to(Form::Awake(Arc::clone(&jailed)));
+        self.change_to(Form::Awake(Arc::clone(&jailed)), Duration::ZERO);
         on_start(&earlier);
         Ok(jailed)
     }
@@ -144,8 +199,7 @@ impl Parkable {
 
         let cpu = jailed.cpu_time().unwrap_or_default();
         let Some(parked) = jailed.park(quiet_since).map_err(pool_error)?.map(Arc::new) else { return Ok(false) };
-        self.state.lock().earlier_cpu += cpu;
-        self.change_to(Form::Parked(Arc::clone(&parked)));
+        self.change_to(Form::Parked(Arc::clone(&parked)), cpu);
         on_parked(&parked);
         Ok(true)
     }
@@ -158,12 +212,21 @@ impl Parkable {
         }
     }
 
-    /// Sets the form, unless the machine has been killed meanwhile.
-    fn change_to(&self, form: Form) {
+    /// Sets the form, unless the machine has been killed meanwhile. `cpu` is the time that its last worker has used.
+    fn change_to(&self, form: Form, cpu: Duration) {
         let mut state = self.state.lock();
         if !matches!(state.form, Form::Killed) {
             state.used = Instant::now();
             let earlier = std::mem::replace(&mut state.form, form);
+
+            state.earlier_cpu += cpu;
+            if let Form::Awake(jailed) = &earlier {
+                state.earlier_writes += jailed.disk_writes();
+            }
+            if let (Form::Awake(jailed), Some(until)) = (&state.form, state.lease) {
+                // A new worker has no unread requests, so this fails only if it has exited.
+                let _ = jailed.set_lease(Some(until));
+            }
 
             // Closing a machine's files may take a while.
             drop(state);

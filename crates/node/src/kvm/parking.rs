@@ -6,7 +6,6 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use agent::protocol::PORT;
 use parking_lot::{Condvar, Mutex};
 use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::io::Errno;
@@ -16,7 +15,7 @@ use vm::pool::{Jailed, PageOutCause, Parked};
 
 use super::parkable::{Form, Parkable};
 use crate::engine::{EngineError, ErrorKind};
-use crate::guest::quiet::{Quiet, quiet_time};
+use crate::guest::quiet::Quiet;
 
 /// Interval at which unused machines are looked for, and timers are checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -289,7 +288,7 @@ impl Parking {
         let asked = Instant::now();
         let quiet = match machine.form() {
             Form::Awake(jailed) if jailed.may_be_parked() && machine.awake_and_unused_since().is_some() => {
-                quiet_time(&|| jailed.connect(PORT).ok())
+                machine.probe(&jailed)
             }
             _ => Quiet::BUSY,
         };
@@ -356,6 +355,11 @@ impl Parking {
                 self.table.lock().remove_sleeper(number);
                 continue;
             };
+
+            if machine.is_suspended() {
+                self.table.lock().record_failure(number);
+                continue;
+            }
 
             // Waiting for memory here would hold up all other machines.
             if let Err(error) = self.wake_within(&machine, Duration::ZERO)

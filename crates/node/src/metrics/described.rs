@@ -5,8 +5,8 @@ use metrics::{describe_counter, describe_gauge, describe_histogram};
 use super::{
     CERTIFICATE_EXPIRES, CONNECTIONS, COPIED, CPU, ENDS, FAILURES, FAULT, FORK_FIRST, FORK_READY, FORK_STAGE, FORKS,
     FREEZE_STALL, HASHED, HEDGES, HOST_IMAGES, IMAGES, JOBS, KILLS, MACHINES, NODES, NODES_NEEDED, OPEN, PAGE_BYTES, PAGED_OUT,
-    PARKS, POISONED, QUARANTINES, QUORUM, READ_LEASES, REFUSED_PEERS, REQUESTS, SCRUB_OVERDUE, SHELLS, STORE_BYTES,
-    STORE_CORRUPT, STORE_DAMAGED, TASK_ENDS, TASKS, USER_CONNECTIONS, WAKES, WORKERS_WANTED,
+    PARKS, POISONED, PROTECTION, QUARANTINES, QUORUM, READ_LEASES, RECOVERIES, REFUSED_PEERS, REQUESTS, SAVES, SCRUB_OVERDUE,
+    SHELLS, STORE_BYTES, STORE_CORRUPT, STORE_DAMAGED, TASK_ENDS, TASKS, USER_CONNECTIONS, WAKES, WORKERS_WANTED,
 };
 
 /// Registers the description of each metric with the recorder.
@@ -32,6 +32,13 @@ pub fn describe() {
     describe_counter!(PAGED_OUT, "Memory of idle machines that was moved to disk");
     describe_counter!(PARKS, "Times that an idle machine has given up its process");
     describe_counter!(WAKES, "Times that a parked machine has been given a new process");
+    describe_counter!(SAVES, "Saves of a machine or a group to its standby. `result`: `done` or `failed`");
+    describe_counter!(RECOVERIES, "Machines that this node has taken over as their standby");
+    describe_gauge!(
+        PROTECTION,
+        "Machines of this node that should survive its loss. `state`: `protected`, or `unprotected` while their saves fail or the \
+         first is not complete; and, among both, `suspended`"
+    );
     describe_counter!(COPIED, "RAM that was copied to make images of machines, and to give children their loose pages");
     describe_counter!(HASHED, "RAM that was hashed for the manifests of images");
     describe_counter!(ENDS, "Machines that exited or were killed. `reason`: reason code");

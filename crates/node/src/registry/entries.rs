@@ -83,6 +83,8 @@ pub struct Machine {
     pub lifecycle: Lifecycle,
     /// Whether the operation in progress has stopped the vCPUs.
     pub is_stopped: bool,
+    /// The time from which the guest must not run, because another node may take it over.
+    pub lease: Option<tokio::time::Instant>,
     /// Whether a caller is killing or reaping the machine.
     pub is_claimed: bool,
     /// The end that this caller is about to record, unless it is a plain kill. Clients may ask for the reason before that.
@@ -162,6 +164,7 @@ impl Machine {
             forked_ram_bytes: self.forked_ram_bytes,
             console: None,
             is_held: false,
+            is_recovered: false,
             written_versions: std::collections::BTreeMap::new(),
         }
     }

@@ -27,6 +27,15 @@ impl Registry {
         Ok(())
     }
 
+    /// Like [`Self::change`], for a change that must not wait for the operation in progress. `change` must not block.
+    pub(crate) fn change_unlocked(
+        &self,
+        id: MachineId,
+        change: impl FnOnce(&mut Machine) -> Result<(), NodeError>,
+    ) -> Result<(), NodeError> {
+        change(self.lock().live(id)?)
+    }
+
     /// Sets a running machine's lifetime, counted from now.
     ///
     /// # Errors

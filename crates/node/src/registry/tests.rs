@@ -50,6 +50,7 @@ fn machine(id: MachineId) -> Machine {
         claimed_end: None,
         is_killed_on_request: false,
         is_successor: false,
+        lease: None,
         exit: None,
     }
 }

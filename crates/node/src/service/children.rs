@@ -250,7 +250,8 @@ impl Machines {
         for (id, outcome) in ids.iter().zip(outcomes) {
             let limits = Some(spec.settings.terms.rate_limits).filter(|limits| !limits.is_empty());
             let limit = |forked| {
-                let limited = limits.map_or(Ok(()), |limits| self.engine.limit_rates(*id, limits));
+                let leased = spec.settings.lease.map_or(Ok(()), |until| self.engine.set_lease(*id, Some(until)));
+                let limited = leased.and_then(|()| limits.map_or(Ok(()), |limits| self.engine.limit_rates(*id, limits)));
                 limited.inspect_err(|_| self.engine.kill(*id).unwrap_or_default()).map(|()| forked)
             };
             match outcome.and_then(limit) {
@@ -316,6 +317,7 @@ impl Machines {
             state_at_branch: inheritance.map(|of| of.state),
             lifecycle: spec.settings.lifecycle(),
             is_stopped: false,
+            lease: spec.settings.lease,
             is_claimed: false,
             claimed_end: None,
             is_killed_on_request: false,
@@ -354,8 +356,9 @@ impl Machines {
             }
 
             let subject = Subject { id: *id, namesake: settings.original.as_ref().map_or(*id, |original| original.id) };
-            if settings.was.is_some() {
-                return Ok(identity::resume(stream, &reconnect, subject, link, fork.since));
+            if let Some(was) = &settings.was {
+                let resume = if was.is_recovered { identity::recover } else { identity::resume };
+                return Ok(resume(stream, &reconnect, subject, link, fork.since));
             }
             let assigned = match settings.original {
                 Some(_) => identity::assign_copy(stream, &reconnect, subject, link, fork.since),

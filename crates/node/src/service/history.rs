@@ -244,11 +244,17 @@ impl Service {
             if machine.lifecycle != Lifecycle::Replacing {
                 machine.lifecycle = transition(machine.lifecycle, Step::Replace)?;
             }
+            let lease = live.and_then(|live| live.lease);
+            if lease != machine.lease {
+                self.engine.set_lease(successor, lease)?;
+                machine.lease = lease;
+            }
             self.engine.rename_machine(successor, id)?;
             let terms = Arc::make_mut(&mut machine.terms);
             (terms.labels, terms.publish) = (old.terms.labels.clone(), old.terms.publish.clone());
             terms.egress.clone_from(&old.terms.egress);
             terms.networks.clone_from(&old.terms.networks);
+            terms.survive = old.terms.survive;
             machine.private_address = old.private_address;
             machine.is_way_out_borrowed = old.is_way_out_borrowed;
             machine.original.clone_from(&old.original);

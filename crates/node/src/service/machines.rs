@@ -64,7 +64,13 @@ impl Machine {
     /// Returns whether the guest has an agent that is not ready yet.
     #[must_use]
     pub fn is_starting(&self) -> bool {
-        self.class.devices() != Devices::None && self.readiness.is_none()
+        self.has_agent() && self.readiness.is_none()
+    }
+
+    /// Returns whether the machine is a Linux guest.
+    #[must_use]
+    pub fn has_agent(&self) -> bool {
+        self.class.devices() != Devices::None
     }
 }
 
@@ -359,12 +365,16 @@ impl Machines {
     /// Connects to the agent in a running Linux guest. Fails if the guest has not yet applied its new identity after the fork.
     ///
     /// # Errors
-    /// [`NodeError`] if there is no such machine, it has no agent, or it has no identity yet.
+    /// [`NodeError`] if there is no such machine, it has no agent, it has no identity yet, or it is suspended.
     pub fn connect(&self, id: MachineId) -> Result<UnixStream, NodeError> {
         // Refuse clients until the guest has applied its new identity. A machine without an agent skips this check, because the
         // engine rejects the connection anyway.
-        if self.registry.running_machine(id)?.is_starting() {
+        let machine = self.registry.running_machine(id)?;
+        if machine.is_starting() {
             return Err(NodeError::NotReady { id: id.to_string() });
+        }
+        if machine.is_suspended() {
+            return Err(NodeError::Suspended { id: id.to_string() });
         }
         Ok(self.engine.connect(id)?)
     }

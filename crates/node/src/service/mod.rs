@@ -14,6 +14,7 @@
 //! | `history` | histories, and one machine taking over the ID of another |
 //! | [`memory`] | the limit on the memory of machines and images |
 //! | [`pause`] | saving machines to disk: pause and snapshot |
+//! | `survival` | freezes for the saves of protected machines, and their leases |
 //! | `transition` | a pause, resume, move, rollback or adoption in progress |
 //! | [`volumes`] | mounting volumes in new machines, and flushing them before a pause or a kill |
 //! | `attachments` | attaching volumes to running machines, and detaching them |
@@ -43,6 +44,7 @@ pub mod pause;
 pub mod remote;
 mod replacement;
 mod retention;
+mod survival;
 pub mod template;
 mod tenants;
 #[cfg(all(test, feature = "testing"))]
@@ -68,6 +70,7 @@ pub use machines::{Killed, MachineView, Machines};
 pub use memory::MemoryUse;
 use parallel::in_parallel;
 pub use remote::Offer;
+pub use survival::Frozen;
 pub use template::TemplateView;
 pub use transition::Transition;
 

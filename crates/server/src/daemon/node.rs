@@ -114,7 +114,7 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
         crate::guest_claims::start(app.services());
         crate::secret_proxy::start(app.services());
         app.services().metering.start_metering(data.path().join("usage"));
-        app.services().shutdown.resume_standalone().await;
+        app.services().start_standalone().await;
         if let Some(gateway) = gateway {
             tokio::spawn(gateway.serve(app.gateway()));
         }
@@ -132,12 +132,13 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
         let stopping = async {
             stop.first().await;
             let destination = match StopRequest::take(data.path()) {
-                Some(StopRequest::Kill) => return,
+                Some(StopRequest::Kill) => return services.protector.release_all().await,
                 Some(StopRequest::InPlace) => Destination::InPlace,
                 None => Destination::Anywhere,
             };
-            if let Some(timeout) = settings.preserve_timeout {
-                lost = services.shutdown.preserve_machines(timeout, destination).await;
+            match settings.preserve_timeout {
+                Some(timeout) => lost = services.shutdown.preserve_machines(timeout, destination).await,
+                None => services.protector.release_all().await,
             }
         };
         let served = serve(socket, https, app, access, stopping).await;

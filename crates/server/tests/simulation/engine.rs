@@ -14,7 +14,8 @@ use control::state::{HandoverStage, ImageKey};
 use node::engine::named::SavedImages;
 use node::engine::{
     Ended, Engine, EngineError, ErrorKind, ForkOptions, ForkTimes, Forked, Freeze, Guest, Holders, Identify, ImageFacts,
-    Images, Machines, OpenSpec, PageOutCause, PoolFacts, Residency, SpareRequest, Store as NamedImages, Unshared, Usage,
+    Images, Machines, OpenSpec, PageOutCause, PoolFacts, Progress, Residency, SpareRequest, Store as NamedImages, Unshared,
+    Usage,
 };
 use node::guest::identity::Identified;
 use node::guest::template::{BuildSpec, Stage};
@@ -33,6 +34,7 @@ use vm::class::{Class, Devices};
 use vm::disk::{Base, Disk, Drive, Settings, Space};
 
 use crate::network::host_at;
+use crate::scheduler::now;
 use crate::world::World;
 
 pub(crate) struct SimulatedEngine {
@@ -55,8 +57,17 @@ struct SimulatedGuest {
     base: Arc<StoredImage>,
     memory: u64,
     is_running: bool,
+    /// The time of the run from which its vCPUs are stopped.
+    lease: Option<Duration>,
+    writes: u64,
     /// The volume that it writes to.
     volume: Option<Volume>,
+}
+
+impl SimulatedGuest {
+    fn runs(&self) -> bool {
+        self.is_running && self.lease.is_none_or(|until| now() < until)
+    }
 }
 
 /// Supplies blobs from the stores of other hosts.
@@ -125,15 +136,16 @@ impl SimulatedEngine {
 
     /// Returns the memory of a machine whose vCPUs run here.
     pub(crate) fn memory_of(&self, id: MachineId) -> Option<u64> {
-        self.guests.lock().get(&id).filter(|guest| guest.is_running).map(|guest| guest.memory)
+        self.guests.lock().get(&id).filter(|guest| guest.runs()).map(|guest| guest.memory)
     }
 
     /// Has a running guest write a new number to its memory, and flush it to its volume.
     pub(crate) fn write(&self, id: MachineId) -> Option<()> {
         let mut guests = self.guests.lock();
-        let guest = guests.get_mut(&id).filter(|guest| guest.is_running)?;
+        let guest = guests.get_mut(&id).filter(|guest| guest.runs())?;
+        guest.writes += 1;
         guest.memory = self.world.rng.lock().u64(1..);
-        self.world.update(id, |machine| machine.memory = guest.memory);
+        self.world.update(id, |machine| machine.write(guest.memory));
         if let Some(volume) = &mut guest.volume {
             let space = Space::new(Settings { directory: "/dev/shm".into(), ..Settings::default() });
             let mut drive = Drive::new(Disk::new(disk_size(), Arc::clone(&volume.base)), space);
@@ -175,6 +187,13 @@ impl SimulatedEngine {
         }
     }
 
+    /// Returns whether a machine is being resumed from a standby's save.
+    fn is_recovery(&self, id: MachineId, image: Digest) -> bool {
+        let state = self.world.process(self.host).state();
+        let paused = state.paused.get(&id).filter(|paused| paused.image.digest == image);
+        paused.is_some_and(|paused| storage::paused::record_of(paused).unwrap().is_recovered)
+    }
+
     fn add_image(&self, stored: Arc<StoredImage>) -> ImageFacts {
         let id = ImageId::from_uuid(Uuid::now_v7());
         let facts = facts(&self.world, id, &stored);
@@ -195,12 +214,22 @@ impl SimulatedEngine {
     fn start(&self, image: ImageId, id: MachineId) -> Result<Forked, EngineError> {
         let base = self.images.lock().get(&image).cloned().ok_or_else(|| error(ErrorKind::UnknownImage, image))?;
         let memory = number_in(&*base)?;
-        self.guests.lock().insert(id, SimulatedGuest { image, base, memory, is_running: true, volume: None });
+        let digest = base.digest();
+        self.guests
+            .lock()
+            .insert(id, SimulatedGuest { image, base, memory, is_running: true, lease: None, writes: 0, volume: None });
         self.check_one_place(id);
+
+        let is_recovery = self.is_recovery(id, digest);
         self.world.update(id, |machine| {
-            if machine.memory != memory {
+            if machine.memory != memory && !(is_recovery && machine.unacknowledged.contains(&memory)) {
                 self.world.violate(format!("machine {id} continues from {memory}, but has last written {}", machine.memory));
             }
+            if is_recovery && machine.has_ended {
+                self.world.violate(format!("machine {id} has returned, although its kill was acknowledged"));
+            }
+
+            machine.write(memory);
             (machine.starts, machine.may_be_lost) = (machine.starts + 1, false);
             self.world.end_pause(machine);
         });
@@ -286,7 +315,8 @@ impl Machines for SimulatedEngine {
         let guest = self.guests.lock().remove(&from).ok_or_else(|| error(ErrorKind::UnknownMachine, from))?;
         self.world.update(from, |adopted| adopted.is_killed = true);
         self.world.update(to, |machine| {
-            machine.memory = guest.memory;
+            machine.write(guest.memory);
+            machine.has_ended = false;
             machine.starts += 1;
             // A lost machine returns with the lifetime of its checkpoint.
             machine.has_lifetime &= !machine.may_be_lost;
@@ -358,6 +388,17 @@ impl Machines for SimulatedEngine {
 
     fn interrupt(&self, machine: MachineId) -> Result<(), EngineError> {
         self.set_running(machine, false)
+    }
+
+    fn set_lease(&self, machine: MachineId, until: Option<tokio::time::Instant>) -> Result<(), EngineError> {
+        let left = until.map(|until| until.saturating_duration_since(tokio::time::Instant::now()));
+        self.with_guest(machine, |guest| guest.lease = left.map(|left| now() + left))?;
+        self.check_one_place(machine);
+        Ok(())
+    }
+
+    fn progress(&self, machine: MachineId) -> Option<Progress> {
+        self.with_guest(machine, |guest| Progress { changes: guest.writes, cpu: Duration::ZERO }).ok()
     }
 
     fn parks(&self) -> bool {

@@ -79,6 +79,10 @@ pub(crate) enum Scenario {
 pub(crate) struct KnownMachine {
     /// The last number that was written to its memory.
     pub(crate) memory: u64,
+    /// The numbers that it has had since the last change that was acknowledged under protection. A recovery continues from one.
+    pub(crate) unacknowledged: Vec<u64>,
+    /// Whether its kill was acknowledged.
+    pub(crate) has_ended: bool,
     /// Number of times that it was resumed, moved or replaced.
     pub(crate) starts: u64,
     /// Whether its host has crashed under it, or it was handed over to a node that may have failed.
@@ -90,6 +94,12 @@ pub(crate) struct KnownMachine {
     pub(crate) has_lifetime: bool,
     /// The file of its pause, once that was acknowledged.
     pub(crate) paused: Option<File>,
+}
+
+impl KnownMachine {
+    pub(crate) fn write(&mut self, memory: u64) {
+        self.unacknowledged.push(std::mem::replace(&mut self.memory, memory));
+    }
 }
 
 pub(crate) struct World {

@@ -56,6 +56,8 @@ pub(crate) struct Attachment {
     cache: Mutex<Weak<Cache>>,
     /// Bytes that the worker has been told to map from the cache.
     mapped_bytes: AtomicU64,
+    /// Number of requests that have changed a disk.
+    write_count: AtomicU64,
     threads: Mutex<Threads>,
     marks: Mutex<Marks>,
     marked: Condvar,
@@ -105,6 +107,7 @@ impl Server {
             drives: Mutex::default(),
             cache: Mutex::default(),
             mapped_bytes: AtomicU64::new(0),
+            write_count: AtomicU64::new(0),
             threads: Mutex::default(),
             marks: Mutex::default(),
             marked: Condvar::new(),
@@ -274,6 +277,11 @@ impl Attachment {
         self.mapped_bytes.load(Ordering::Relaxed)
     }
 
+    /// Returns the number of requests that have changed a disk.
+    pub(crate) fn write_count(&self) -> u64 {
+        self.write_count.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn space(&self) -> &Arc<Space> {
         &self.space
     }
@@ -315,6 +323,8 @@ impl Attachment {
             *response = vec![FAILED];
         } else if *response == [CACHED] {
             self.mapped_bytes.fetch_add(request.len.into(), Ordering::Relaxed);
+        } else if matches!(request.operation, Operation::Write | Operation::WriteZeros | Operation::Discard) {
+            self.write_count.fetch_add(1, Ordering::Relaxed);
         }
         response.push(tag);
         Ok(())

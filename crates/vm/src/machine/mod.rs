@@ -196,6 +196,12 @@ impl Machine {
         Ok(())
     }
 
+    /// Like [`Machine::pause`], but neither waits nor fails. A vCPU that is waiting for memory runs no further instruction.
+    pub(crate) fn fence(&mut self) {
+        self.frame.monitor.pause(Duration::ZERO);
+        self.running = false;
+    }
+
     /// Whether [`Machine::resume`] was called more recently than [`Machine::pause`]. Stays true if the machine has since ended.
     #[must_use]
     pub fn is_running(&self) -> bool {

@@ -4,7 +4,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use types::MachineId;
@@ -321,6 +321,29 @@ impl Jailed {
     /// If the machine stops or the worker times out.
     pub fn interrupt(&self) -> Result<(), PoolError> {
         self.request_done(&ToWorker::Pause, &[])
+    }
+
+    /// Has the worker stop the guest at a certain time, until a later call moves that time. With `None` it is never stopped.
+    /// Does not block.
+    ///
+    /// # Errors
+    /// If the worker has exited, or has too many unread requests. It then keeps its earlier lease.
+    pub fn set_lease(&self, until: Option<Instant>) -> Result<(), PoolError> {
+        // The clock is read first, so that a delay between the two readings can only shorten the lease.
+        let now_ns = crate::worker::monotonic_ns();
+        let until_ns = until.map(|until| {
+            let left = until.saturating_duration_since(Instant::now());
+            now_ns.saturating_add(u64::try_from(left.as_nanos()).unwrap_or(u64::MAX))
+        });
+
+        let sent = self.worker.channel.try_send(&ToWorker::Lease { until_ns });
+        sent.map_err(|source| PoolError::Step { step: "sending a lease", source })
+    }
+
+    /// Returns the number of requests with which the guest has changed its disks.
+    #[must_use]
+    pub fn disk_writes(&self) -> u64 {
+        self.worker.disk.get().map_or(0, |disk| disk.write_count())
     }
 
     /// Pauses the machine and its clocks, until [`Jailed::set_running`] resumes it. Make no other request in between.

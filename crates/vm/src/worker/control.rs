@@ -114,6 +114,10 @@ pub(super) struct Control {
     reported_code_bytes: u64,
     /// Whether the machine was killed, and the worker lives on only for its copier.
     is_halted: bool,
+    /// The time on the monotonic clock from which the guest must not run, because another node may take it over.
+    lease_until_ns: Option<u64>,
+    /// Whether the guest is stopped only because its lease has ended.
+    is_fenced: bool,
     /// For each vCPU, the probe command that it is executing, if any.
     pending: Vec<Option<Pending>>,
     /// The last file that the node has sent to be mapped. It stays open, so that nothing else gets its number.
@@ -135,6 +139,8 @@ impl Control {
             has_reported_end: false,
             reported_code_bytes: 0,
             is_halted: false,
+            lease_until_ns: None,
+            is_fenced: false,
             pending,
             mappable: Mappable::Stdout,
         }
@@ -180,6 +186,7 @@ impl Control {
 
     pub(super) fn serve(&mut self, until: Until) {
         loop {
+            self.follow_lease();
             self.report_events();
             if self.wait_for_request() {
                 let frozen = self.handle_request();
@@ -188,6 +195,24 @@ impl Control {
                 }
             }
         }
+    }
+
+    /// Stops the guest when its lease has ended, and lets it run again when that has been renewed. This needs no request, so it
+    /// also works while the node hangs.
+    fn follow_lease(&mut self) {
+        let has_ended = self.lease_left() == Some(Duration::ZERO);
+
+        if has_ended && self.machine.is_running() {
+            self.machine.fence();
+            self.is_fenced = true;
+        } else if !has_ended && std::mem::take(&mut self.is_fenced) {
+            self.machine.resume();
+            self.machine.serve_devices();
+        }
+    }
+
+    fn lease_left(&self) -> Option<Duration> {
+        self.lease_until_ns.map(|until_ns| Duration::from_nanos(until_ns.saturating_sub(super::monotonic_ns())))
     }
 
     /// Waits for an event and handles it, unless it is a request from the node. Returns whether a request is pending.
@@ -199,7 +224,12 @@ impl Control {
         fds.extend(of_devices.descriptors.iter().map(|(fd, interest)| PollFd::new(fd, *interest)));
         fds.extend(of_devices.disk_events.map(|events| PollFd::from_borrowed_fd(rustix::stdio::stdin(), events)));
         let timeout = (self.unreported.is_some() || self.is_awaited).then_some(self.first_exit_timeout);
-        let timeout = timeout.into_iter().chain(of_devices.timeout).min().and_then(|timeout| Timespec::try_from(timeout).ok());
+        let lease_left = self.lease_left().filter(|_| self.machine.is_running());
+        let timeout = [timeout, of_devices.timeout, lease_left]
+            .into_iter()
+            .flatten()
+            .min()
+            .and_then(|timeout| Timespec::try_from(timeout).ok());
         let ready = rustix::io::retry_on_intr(|| rustix::event::poll(&mut fds, timeout.as_ref()));
         let is_readable = |fd: &PollFd<'_>| !fd.revents().is_empty();
         let (has_request, rung) = (is_readable(&fds[0]), is_readable(&fds[1]));
@@ -267,7 +297,14 @@ impl Control {
                 super::fail_and_exit(&self.shared, &failed)
             }
         };
+
+        // A guest that the node has stopped stays so when its lease is renewed.
+        if matches!(message, ToWorker::Pause | ToWorker::Suspend | ToWorker::Halt) {
+            self.is_fenced = false;
+        }
+
         match message {
+            ToWorker::Lease { until_ns } => self.lease_until_ns = until_ns,
             ToWorker::Freeze { may_fork, is_tracked, arriving } => {
                 let frozen = self.freeze(descriptors, may_fork, is_tracked, &arriving);
                 return self.report_freeze(frozen);
@@ -298,6 +335,10 @@ impl Control {
                 Err(error) => super::fail_and_exit(&self.shared, &super::failure("applying a patch", &error)),
             },
             ToWorker::Resume if self.is_halted => self.send(&FromWorker::Done),
+            ToWorker::Resume if self.lease_left() == Some(Duration::ZERO) => {
+                self.is_fenced = true;
+                self.send(&FromWorker::Done);
+            }
             ToWorker::LetGo => {
                 drop(self.shared.watch.lock().take());
                 self.send(&FromWorker::HasLetGo);

@@ -312,6 +312,11 @@ pub enum ToWorker {
     /// Like [`ToWorker::Freeze`], for a patch. Carries a memfd for the list of changes, and one for the written pages. These are
     /// copied only if they are few enough.
     FreezeSmall,
+    /// Stop the guest at a certain time, until a later request of this kind moves that time. There is no response.
+    Lease {
+        /// The time on the monotonic clock. With `None`, the guest is never stopped.
+        until_ns: Option<u64>,
+    },
     /// A test-only request.
     #[cfg(feature = "testing")]
     Test(super::testing::TestCommand),
