@@ -30,6 +30,7 @@ mod scripts;
 mod sdks;
 mod shutdown;
 pub(crate) mod stage;
+mod survival;
 mod templates;
 mod tenants;
 pub(crate) mod users;

@@ -10,6 +10,7 @@ mod owned;
 mod paused;
 mod places;
 mod pools;
+mod protections;
 mod random;
 mod records;
 mod replace;

@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use crate::{Cluster, key, node, node_facts};
 
-fn machine(number: u128) -> MachineId {
+pub(crate) fn machine(number: u128) -> MachineId {
     MachineId::from_uuid(Uuid::from_u128(number))
 }
 
@@ -26,25 +26,25 @@ fn record_named(name: &str) -> PauseStep {
 }
 
 impl Cluster {
-    fn with_owners() -> Self {
+    pub(crate) fn with_owners() -> Self {
         let mut cluster = Self::new(3, 10);
         (1..=3).for_each(|number| cluster.restart(number));
         cluster
     }
 
-    fn incarnation(&self, number: u128) -> u64 {
+    pub(crate) fn incarnation(&self, number: u128) -> u64 {
         self.state.nodes.get(&node(number)).map_or(0, |node| node.incarnation)
     }
 
     /// Starts a node of the newest format.
-    fn restart(&mut self, number: u128) {
+    pub(crate) fn restart(&mut self, number: u128) {
         let mut facts = node_facts(number, 10);
         facts.labels.insert(LOG_FORMAT.to_owned(), NEWEST.to_string());
         let incarnation = self.incarnation(number) + 1;
         self.run(Command::Register { node: node(number), incarnation, facts, images: Vec::new() }).unwrap();
     }
 
-    fn declare_lost(&mut self, number: u128) {
+    pub(crate) fn declare_lost(&mut self, number: u128) {
         let incarnation = self.incarnation(number);
         self.run(Command::Suspect { node: node(number), incarnation }).unwrap();
         self.run(Command::GiveUp { node: node(number), incarnation }).unwrap();
@@ -65,7 +65,7 @@ impl Cluster {
         Command::Transfer { node: node(by), incarnation: self.incarnation(by), transfers: vec![transfer] }
     }
 
-    fn transfer(&mut self, by: u128, number: u128, to: Target, named: Option<&str>) -> Result<(), Refusal> {
+    pub(crate) fn transfer(&mut self, by: u128, number: u128, to: Target, named: Option<&str>) -> Result<(), Refusal> {
         self.run(self.transfer_of(by, number, to, named)).map(drop)
     }
 
@@ -84,11 +84,11 @@ impl Cluster {
         self.run(Command::History { node: node(by), step }).map(drop)
     }
 
-    fn owner(&self, number: u128) -> Option<u128> {
+    pub(crate) fn owner(&self, number: u128) -> Option<u128> {
         Some(self.state.owned.get(&machine(number))?.place.owner()?.as_uuid().as_u128())
     }
 
-    fn named(&self, text: &str) -> Option<u128> {
+    pub(crate) fn named(&self, text: &str) -> Option<u128> {
         Some(self.state.owned.named(&Tenant::default(), &name(text))?.as_uuid().as_u128())
     }
 }

@@ -7,13 +7,14 @@ use std::time::Duration;
 use api::Caller;
 use api::wire::{
     BranchRequest, ForkAnswer, ForkRequest, ForkSource, Inputs, JobRequest, JobSpread, KillRequest, Lifecycle, Machine,
-    MachineAnswer, MachinesQuery, ResumeRequest, VolumeMode, VolumeMount, Work,
+    MachineAnswer, MachinesQuery, Protection, ResumeRequest, VolumeMode, VolumeMount, Work,
 };
 use builds::{Derivation, PreparedBuild};
 use control::catalog::{File, Kind, names};
 use control::state::JobId;
 use jobs::service::Submission;
 use membership::Membership;
+use node::engine::Machines;
 use node::guest::template::{BuildSpec, Root};
 use serde_json::{Value, json};
 use types::{FullName, MachineId, Name};
@@ -49,7 +50,8 @@ impl Process {
             0..=3 => self.fork(None).await,
             4 | 5 => self.branch().await,
             6 | 7 => self.fork(self.any_volume()).await,
-            8..=14 => self.write().await,
+            8..=11 => self.write().await,
+            12..=14 => self.command(self.any_own_machine()?).await.map(drop),
             15..=19 => self.pause().await,
             // A surplus copy of a paused machine takes time to arise.
             20..=22 if self.world.bug == Some(Bug::TrimsUnconfirmed) => self.pause().await,
@@ -236,6 +238,29 @@ impl Process {
         Ok(())
     }
 
+    /// Writes in a machine, and waits as the reply to a command does. Returns whether the machine was protected after that.
+    pub(crate) async fn command(&self, id: MachineId) -> Result<bool, String> {
+        let is_running = self.service.machines().known(id).is_some_and(|machine| machine.lifecycle == Lifecycle::Running);
+        is_running.then(|| self.engine.write(id)).flatten().ok_or("the machine does not run")?;
+        let written = self.world.machines.lock()[&id].earlier.len();
+
+        if self.world.bug != Some(Bug::RepliesEarly) {
+            self.services.protector.hold(id).await.map_err(text)?;
+        }
+
+        let is_protected = self.protection(id).await?.is_protected;
+        if is_protected {
+            self.world.event("command", self.host, id);
+            self.world.update(id, |machine| machine.acknowledged = machine.acknowledged.max(written));
+        }
+        Ok(is_protected)
+    }
+
+    pub(crate) async fn protection(&self, id: MachineId) -> Result<Protection, String> {
+        let answer: MachineAnswer = self.get(&format!("/v1/machines/{id}")).await?;
+        answer.protection.ok_or_else(|| format!("machine {id} does not run"))
+    }
+
     async fn pause(&self) -> Outcome {
         let id = self.any_own_machine()?;
         let starts = self.world.machines.lock()[&id].starts;
@@ -312,8 +337,16 @@ impl Process {
             machine.is_killed = true;
             self.world.end_pause(machine);
         });
-        let request = KillRequest { ids: vec![id.to_string()], all: false };
-        self.services.machines.kill(&admin(), false, request).await.map(drop).map_err(text)
+
+        if self.world.bug == Some(Bug::ForgetsKills) {
+            self.engine.kill(id).map_err(text)?;
+        } else {
+            let request = KillRequest { ids: vec![id.to_string()], all: false };
+            self.services.machines.kill(&admin(), false, request).await.map_err(text)?;
+        }
+
+        self.world.update(id, |machine| machine.has_ended = true);
+        Ok(())
     }
 
     pub(crate) async fn create_volume(&self) -> Result<Name, String> {

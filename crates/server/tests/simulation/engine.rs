@@ -34,6 +34,7 @@ use vm::class::{Class, Devices};
 use vm::disk::{Base, Disk, Drive, Settings, Space};
 
 use crate::network::host_at;
+use crate::observer::Bug;
 use crate::scheduler::now;
 use crate::world::World;
 
@@ -222,7 +223,7 @@ impl SimulatedEngine {
 
         let is_recovery = self.is_recovery(id, digest);
         self.world.update(id, |machine| {
-            if machine.memory != memory && !(is_recovery && machine.unacknowledged.contains(&memory)) {
+            if machine.memory != memory && !(is_recovery && machine.earlier[machine.acknowledged..].contains(&memory)) {
                 self.world.violate(format!("machine {id} continues from {memory}, but has last written {}", machine.memory));
             }
             if is_recovery && machine.has_ended {
@@ -391,7 +392,9 @@ impl Machines for SimulatedEngine {
     }
 
     fn set_lease(&self, machine: MachineId, until: Option<tokio::time::Instant>) -> Result<(), EngineError> {
-        let left = until.map(|until| until.saturating_duration_since(tokio::time::Instant::now()));
+        // The owner's clock is slower than the standby's.
+        let percent = if self.world.bug == Some(Bug::PromotesEarly) { 300 } else { 105 };
+        let left = until.map(|until| until.saturating_duration_since(tokio::time::Instant::now()) * percent / 100);
         self.with_guest(machine, |guest| guest.lease = left.map(|left| now() + left))?;
         self.check_one_place(machine);
         Ok(())

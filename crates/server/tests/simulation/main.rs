@@ -71,7 +71,7 @@ fn nothing_is_lost_duplicated_or_leaked_and_copies_converge() {
     println!("held: {seeds} simulated clusters lost, duplicated and leaked nothing: {counts:?}");
     // A few seeds may lack any one of the rarer events.
     let rare = if seeds >= 30 {
-        "adopt lifetime rollback snapshot mount volumes/attach flush job crash partition repair drain stop move-writer Surplus"
+        "adopt lifetime rollback snapshot mount volumes/attach flush command job crash partition repair drain stop move-writer Surplus"
     } else {
         ""
     };
@@ -284,6 +284,31 @@ mod scripted {
     fn faults_split_no_group_and_leave_no_partial_copy() {
         assert_passes(Script::GroupFaults);
     }
+
+    #[test]
+    fn a_machine_survives_each_loss_of_its_node() {
+        assert_passes(Script::Takeovers(None));
+    }
+
+    #[test]
+    fn only_machines_that_work_and_want_to_survive_are_saved() {
+        assert_passes(Script::BackgroundSaves);
+    }
+
+    #[test]
+    fn a_machine_keeps_running_without_its_standby_or_a_quorum() {
+        assert_passes(Script::LostOthers);
+    }
+
+    #[test]
+    fn a_killed_machine_never_returns() {
+        assert_passes(Script::StaysDead(None));
+    }
+
+    #[test]
+    fn a_group_survives_its_node() {
+        assert_passes(Script::LostGroup);
+    }
 }
 
 /// Searches for a planted bug. `recorded_seed` has found it before, but a change to the nodes can give a seed another course.
@@ -349,5 +374,17 @@ mod finds {
     #[test]
     fn a_moved_machine_that_also_runs_at_its_source() {
         assert_found(Bug::IgnoresHandovers, "runs on the hosts", 1);
+    }
+
+    #[test]
+    fn each_broken_rule_of_survival() {
+        for (script, symptom) in [
+            (Script::Takeovers(Some(Bug::PromotesEarly)), "runs on the hosts"),
+            (Script::Takeovers(Some(Bug::RepliesEarly)), "continues from"),
+            (Script::StaysDead(Some(Bug::ForgetsKills)), "although its kill was acknowledged"),
+        ] {
+            let violation = simulate(first_seed(), Scenario::Script(script)).violation;
+            assert!(violation.as_ref().is_some_and(|violation| violation.contains(symptom)), "{script:?}: {violation:?}");
+        }
     }
 }

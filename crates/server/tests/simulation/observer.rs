@@ -40,6 +40,12 @@ pub(crate) enum Bug {
     IgnoresReferences,
     /// A job's idempotency key is ignored.
     IgnoresKeys,
+    /// A standby takes a machine over while its lease still runs on the owner.
+    PromotesEarly,
+    /// A reply leaves before its save.
+    RepliesEarly,
+    /// A kill is acknowledged as soon as the guest has ended.
+    ForgetsKills,
 }
 
 pub(crate) struct Observer {

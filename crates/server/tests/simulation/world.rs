@@ -79,8 +79,10 @@ pub(crate) enum Scenario {
 pub(crate) struct KnownMachine {
     /// The last number that was written to its memory.
     pub(crate) memory: u64,
-    /// The numbers that it has had since the last change that was acknowledged under protection. A recovery continues from one.
-    pub(crate) unacknowledged: Vec<u64>,
+    /// The numbers that it has had before, oldest first.
+    pub(crate) earlier: Vec<u64>,
+    /// How many of those precede the last write that was acknowledged under protection. No recovery continues from one of them.
+    pub(crate) acknowledged: usize,
     /// Whether its kill was acknowledged.
     pub(crate) has_ended: bool,
     /// Number of times that it was resumed, moved or replaced.
@@ -98,7 +100,7 @@ pub(crate) struct KnownMachine {
 
 impl KnownMachine {
     pub(crate) fn write(&mut self, memory: u64) {
-        self.unacknowledged.push(std::mem::replace(&mut self.memory, memory));
+        self.earlier.push(std::mem::replace(&mut self.memory, memory));
     }
 }
 
@@ -142,6 +144,7 @@ impl World {
         let (bug, size) = match scenario {
             Scenario::Faults(bug) => (bug, None),
             Scenario::Scale(hosts) => (None, Some(hosts)),
+            Scenario::Script(Script::Takeovers(bug) | Script::StaysDead(bug)) => (bug, Some(4)),
             Scenario::Script(_) => (None, Some(4)),
         };
         store::fault::set_hook(Some(Arc::new(|operation, path| {

@@ -18,6 +18,7 @@ mod restarts;
 mod rounds;
 mod saving;
 mod stops;
+mod survival;
 mod volumes;
 
 use std::sync::Arc;
@@ -30,6 +31,7 @@ use tokio::time::{sleep, timeout};
 use types::{MachineId, Name};
 
 use crate::clients::Outcome;
+use crate::observer::Bug;
 use crate::process::Process;
 use crate::run::{is_healthy, reach};
 use crate::world::World;
@@ -72,6 +74,11 @@ pub(crate) enum Script {
     Volumes,
     Groups,
     GroupFaults,
+    Takeovers(Option<Bug>),
+    StaysDead(Option<Bug>),
+    BackgroundSaves,
+    LostOthers,
+    LostGroup,
 }
 
 pub(crate) async fn run(world: Arc<World>, script: Script) -> Outcome {
@@ -118,6 +125,11 @@ pub(crate) async fn run(world: Arc<World>, script: Script) -> Outcome {
             Script::LostResume => saving::lose_the_resuming_node(&world, host).await,
             Script::Groups => groups::stay_together(&world, host).await,
             Script::GroupFaults => groups::survive_faults(&world).await,
+            Script::Takeovers(_) => survival::lose_the_owner(&world, host).await,
+            Script::StaysDead(_) => survival::stay_dead(&world).await,
+            Script::BackgroundSaves => survival::save_in_the_background(&world, host).await,
+            Script::LostOthers => survival::lose_others(&world).await,
+            Script::LostGroup => survival::return_as_a_group(&world, host).await,
             Script::Recovery => recovery::lose_the_majority(&world).await,
         }
     };

@@ -25,7 +25,7 @@ const OWNED_AGE: Duration = Duration::from_secs(30);
 pub(super) async fn work_beside_a_silent_node(process: Arc<Process>) -> Outcome {
     let world = &process.world;
     let silent = world.host_count() - 1;
-    let far = fork(&process, silent, json!({ "name": "far" })).await?;
+    let far = fork(&process, silent, json!({ "name": "far", "terms": { "survive": false } })).await?;
     cut_off(world, silent, true);
     sleep(SUSPECTED).await;
 
@@ -61,12 +61,12 @@ pub(super) async fn keep_ends_across_a_restart(process: Arc<Process>) -> Outcome
     let world = &process.world;
     let host = world.host_count() - 1;
 
-    let old = fork(&process, host, json!({})).await?;
+    let old = fork(&process, host, json!({ "terms": { "survive": false } })).await?;
     let epoch = process.member.read().await.map_err(text)?.owned.get(&old).map(|listed| listed.epoch);
     expect(epoch.is_none(), "a plain fork is in the log")?;
     sleep(OWNED_AGE + SETTLE).await;
 
-    let saved = fork(&process, host, json!({ "name": "work" })).await?;
+    let saved = fork(&process, host, json!({ "name": "work", "terms": { "survive": false } })).await?;
     process.operate(saved, "checkpoint", json!({})).await?;
     let killed = fork(&process, host, json!({ "name": "done" })).await?;
     process
@@ -94,7 +94,7 @@ pub(super) async fn keep_ends_across_a_restart(process: Arc<Process>) -> Outcome
 /// The log gives a running machine to another node, as after the removal of a node that was only cut off.
 pub(super) async fn give_way_to_the_new_owner(process: Arc<Process>) -> Outcome {
     let world = &process.world;
-    let id = fork(&process, 0, json!({ "name": "work" })).await?;
+    let id = fork(&process, 0, json!({ "name": "work", "terms": { "survive": false } })).await?;
     let other = world.process(1);
 
     // The locks keep both nodes from correcting the log.
@@ -127,10 +127,10 @@ async fn reason_of(process: &Process, id: MachineId) -> Result<Option<String>, S
     Ok(machine.and_then(|machine| machine.ended).map(|ended| ended.reason))
 }
 
-fn cut_off(world: &World, host: usize, is_cut_off: bool) {
+pub(super) fn cut_off(world: &World, host: usize, is_cut_off: bool) {
     world.hosts.lock()[host].side = is_cut_off;
 }
 
-fn expect(is_met: bool, violation: &str) -> Outcome {
+pub(super) fn expect(is_met: bool, violation: &str) -> Outcome {
     if is_met { Ok(()) } else { Err(violation.to_owned()) }
 }

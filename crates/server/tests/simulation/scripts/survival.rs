@@ -1,0 +1,199 @@
+//! Protected machines under the loss of their node, of their standby, and of the quorum.
+//!
+//! The engine checks that no machine runs twice, that each continues from an acknowledged write or a later one, and that none returns
+//! after its kill.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::wire::{CreateNetworkRequest, EventKind, HistoryAnswer};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+use types::MachineId;
+
+use super::owners::{cut_off, expect};
+use super::{SETTLE, fork, host_of, write};
+use crate::clients::{Outcome, admin, text};
+use crate::process::Process;
+use crate::run::{is_healthy, reach};
+use crate::world::World;
+
+/// Time in which a machine runs again after the loss of its node.
+const TAKEOVER: Duration = Duration::from_secs(25);
+/// Time in which work that no reply acknowledges is saved.
+const BACKGROUND: Duration = Duration::from_secs(5);
+const STEP: Duration = Duration::from_millis(250);
+/// The host that is no voter.
+const LEARNER: usize = 3;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Loss {
+    Cut,
+    Crash,
+    Restart,
+}
+
+/// Each kind of loss hits the node that has a machine at that time.
+pub(super) async fn lose_the_owner(world: &Arc<World>, host: usize) -> Outcome {
+    let id = protected(world, host, json!({ "name": "work" })).await?;
+
+    for loss in [Loss::Crash, Loss::Cut, Loss::Restart] {
+        let owner = host_of(world, id)?;
+        acknowledge(world, id).await?;
+        world.event("loss", owner, format!("{loss:?}"));
+
+        match loss {
+            Loss::Cut => cut_off(world, owner, true),
+            Loss::Crash | Loss::Restart => world.process(owner).crash(),
+        }
+        if loss == Loss::Restart {
+            Process::start(world, owner).await;
+        }
+        sleep(TAKEOVER).await;
+
+        let heir = host_of(world, id)?;
+        expect(heir != owner || loss == Loss::Restart, "a node that is cut off still runs its machine")?;
+        let found = world.process(heir).run(|heir| async move { heir.show("work").await }).await?;
+        expect(found.id == id, "the machine has lost its name")?;
+
+        repair(world, owner).await?;
+        let copies = world.processes().iter().filter(|process| process.engine.machines().contains(&id)).count();
+        expect(copies == 1, "the earlier owner keeps its copy")?;
+    }
+
+    let path = format!("/v1/histories/{id}");
+    let history = world.process(host).run(|process| async move { process.get::<HistoryAnswer>(&path).await }).await?;
+    let recoveries = history.events.iter().filter(|event| event.kind == EventKind::Recover).count();
+    expect(recoveries == 3, "the history does not have each recovery")
+}
+
+/// Work without a reply is saved too, and an idle machine is not.
+pub(super) async fn save_in_the_background(world: &Arc<World>, host: usize) -> Outcome {
+    let id = protected(world, host, json!({ "name": "work" })).await?;
+    let declined = start(world, host, json!({ "name": "scratch", "terms": { "survive": false } })).await?;
+
+    let saved = async || world.process(host).run(move |process| async move { process.protection(id).await }).await;
+    let before = saved().await?;
+    sleep(TAKEOVER).await;
+    expect(saved().await?.saved_unix_ms == before.saved_unix_ms, "an idle machine was saved")?;
+
+    write(world, id).await?;
+    sleep(BACKGROUND).await;
+    world.update(id, |machine| machine.acknowledged = machine.earlier.len());
+    world.process(host).crash();
+    sleep(TAKEOVER).await;
+
+    host_of(world, id)?;
+    expect(host_of(world, declined).is_err(), "a machine that has declined survival has returned")
+}
+
+/// The machine keeps running while its standby is replaced, and while there is no quorum.
+pub(super) async fn lose_others(world: &Arc<World>) -> Outcome {
+    let id = protected(world, LEARNER, json!({ "name": "work" })).await?;
+
+    let first = standby_of(world, id)?;
+    world.process(first).crash();
+    keep_working(world, id).await?;
+    expect(standby_of(world, id)? != first, "the machine has no new standby")?;
+    repair(world, first).await?;
+
+    let second = standby_of(world, id)?;
+    let others = Vec::from_iter((0..LEARNER).filter(|host| *host != second));
+    for host in &others {
+        world.process(*host).crash();
+    }
+    keep_working(world, id).await?;
+
+    // The writes without a quorum have reached the standby.
+    world.process(LEARNER).crash();
+    for host in others {
+        Process::start(world, host).await;
+    }
+    reach(world, "the machine continues", move |process| async move { host_of(&process.world, id).map(drop) }).await
+}
+
+/// A node crashes as soon as it has acknowledged a kill, with a quorum and with nothing but the standby.
+pub(super) async fn stay_dead(world: &Arc<World>) -> Outcome {
+    for has_quorum in [true, false] {
+        let id = protected(world, LEARNER, json!({ "name": format!("work-{has_quorum}") })).await?;
+        let standby = standby_of(world, id)?;
+        for host in [LEARNER, standby] {
+            cut_off(world, host, !has_quorum);
+        }
+
+        world.process(LEARNER).run(move |process| async move { process.kill(id).await }).await?;
+        world.process(LEARNER).crash();
+        cut_off(world, standby, false);
+        sleep(TAKEOVER).await;
+
+        repair(world, LEARNER).await?;
+        expect(host_of(world, id).is_err(), "a killed machine runs")?;
+    }
+    Ok(())
+}
+
+pub(super) async fn return_as_a_group(world: &Arc<World>, host: usize) -> Outcome {
+    let create = |process: Arc<Process>| async move {
+        let request = CreateNetworkRequest { is_internal: true };
+        process.services.networks.create_network(&admin(), "shop", request).await.map(drop).map_err(text)
+    };
+    world.process(host).run(create).await?;
+
+    let member = || json!({ "terms": { "networks": [{ "name": "shop" }] } });
+    let ids = [protected(world, host, member()).await?, protected(world, host, member()).await?];
+    for id in ids {
+        acknowledge(world, id).await?;
+    }
+
+    world.process(host).crash();
+    sleep(TAKEOVER).await;
+    expect(host_of(world, ids[0])? == host_of(world, ids[1])?, "the group was split")
+}
+
+async fn start(world: &World, host: usize, request: Value) -> Result<MachineId, String> {
+    world.process(host).run(move |process| async move { fork(&process, host, request).await }).await
+}
+
+/// Forks a machine, and waits for its first save.
+async fn protected(world: &World, host: usize, request: Value) -> Result<MachineId, String> {
+    let id = start(world, host, request).await?;
+    sleep(SETTLE).await;
+
+    let protection = world.process(host).run(move |process| async move { process.protection(id).await }).await?;
+    expect(protection.is_protected, &format!("a new machine is not protected: {protection:?}"))?;
+    Ok(id)
+}
+
+async fn acknowledge(world: &World, id: MachineId) -> Outcome {
+    let owner = world.process(host_of(world, id)?);
+    let is_protected = owner.run(move |owner| async move { owner.command(id).await }).await?;
+    expect(is_protected, "a write was acknowledged without protection")
+}
+
+/// Checks that a machine is never suspended for the time of a takeover, and then acknowledges a write.
+async fn keep_working(world: &World, id: MachineId) -> Outcome {
+    let end = Instant::now() + TAKEOVER;
+    while Instant::now() < end {
+        write(world, id).await?;
+        sleep(STEP).await;
+    }
+    acknowledge(world, id).await
+}
+
+fn standby_of(world: &World, id: MachineId) -> Result<usize, String> {
+    let standby = world.process(host_of(world, id)?).state().standby_of(id);
+    let host = world.hosts.lock().iter().position(|host| Some(host.node) == standby);
+    host.ok_or_else(|| format!("machine {id} has no standby"))
+}
+
+/// Connects and starts a host, and waits until the cluster has it.
+async fn repair(world: &World, host: usize) -> Outcome {
+    cut_off(world, host, false);
+    if world.reach(host, host).is_none() {
+        Process::start(world, host).await;
+    }
+
+    reach(world, "the node is back", |process| async move { is_healthy(&process).await }).await?;
+    sleep(SETTLE).await;
+    Ok(())
+}
