@@ -20,6 +20,7 @@ use node::settings::lifetime;
 use node::view::{failure, machine, machine_answer};
 use node::{MachineGuard, NodeError, registry};
 use parking_lot::Mutex;
+use storage::paused::record_of;
 use tenants::secrets::SecretStore;
 use types::{ImageId, MachineId, NodeId, Tenant};
 
@@ -238,7 +239,8 @@ impl Machines {
             }
         };
 
-        let mut answer = KillAnswer { killed: Vec::new(), failures: Vec::new() };
+        // These go first, so that one which starts meanwhile is found on its node.
+        let mut answer = self.kill_returning(member, caller).await;
         let mut local_error = None;
         for (node, response) in broadcast(member, MovesFrom::Leader, kill_on).await {
             match response {
@@ -262,6 +264,28 @@ impl Machines {
         let mut seen = HashSet::new();
         answer.killed.retain(|id| seen.insert(*id));
         Ok(answer)
+    }
+
+    /// Kills the machines that no node runs, but that are about to return from their saves.
+    async fn kill_returning(&self, member: &Membership, caller: &Caller) -> KillAnswer {
+        let state = member.consensus.stale();
+        let is_recovered = |id| state.paused.get(id).is_some_and(|paused| record_of(paused).is_ok_and(|of| of.is_recovered));
+        let is_own = |id| state.owned.get(id).is_some_and(|listed| caller.tenant().is_none_or(|own| *own == listed.tenant));
+        let returning = state.protections.keys().filter(|id| (state.is_orphaned(**id) || is_recovered(*id)) && is_own(*id));
+        let ids = Vec::from_iter(returning.map(MachineId::to_string));
+
+        let kills = futures_util::stream::iter(ids).map(async |id| self.kill_elsewhere(member, caller, &id).await);
+        let outcomes: Vec<_> = kills.buffer_unordered(LOCATE_CONCURRENCY).collect().await;
+
+        let mut answer = KillAnswer { killed: Vec::new(), failures: Vec::new() };
+        for outcome in outcomes {
+            match outcome {
+                Ok(Some(there)) => extend(&mut answer, there),
+                Ok(None) => {}
+                Err(failure) => answer.failures.push(failure),
+            }
+        }
+        answer
     }
 
     async fn kill_everywhere(

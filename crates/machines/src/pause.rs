@@ -293,7 +293,11 @@ impl Pauses {
             standalone::resume(&self.local, &guard, saved).await?;
         }
 
-        Ok(Found { record: self.local.machine(id)?.record(), node: Some(self.local.id()) })
+        let record = self.local.machine(id)?.record();
+        drop(guard);
+
+        self.locator.protector.hold_new_lifetime(&record).await?;
+        Ok(Found { record, node: Some(self.local.id()) })
     }
 
     /// Turns the state of a machine whose resume a crash of this node has interrupted into a checkpoint, if that is its latest.
@@ -882,7 +886,9 @@ impl Pauses {
                 Ok(self.resuming.lock().iter().filter_map(Weak::upgrade).map(Arc::unwrap_or_clone).collect())
             }
             MachineRequest::Resume(id, lifetime_ms) => {
-                run_to_completion(async move { Ok(vec![this.resume_here(id, lifetime_ms).await?]) }).await
+                let record = run_to_completion(async move { this.resume_here(id, lifetime_ms).await }).await?;
+                self.locator.protector.hold_new_lifetime(&record).await?;
+                Ok(vec![record])
             }
             MachineRequest::Spread(id, to) => {
                 run_to_completion(async move { this.paused.replicate(id, vec![to]).await.map(|()| Vec::new()) }).await

@@ -22,7 +22,7 @@ use node::history;
 use node::settings::Record;
 use parking_lot::Mutex;
 use storage::paused::record_of;
-use storage::saved::SavedMachine;
+use storage::saved::{ResumedMachine, SavedMachine};
 use storage::standby::{Kept, Part, Save};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
@@ -121,6 +121,16 @@ impl Recoveries {
             return Ok(());
         }
         let Some(save) = self.standby.saves.with_latest(id, Some) else { return Ok(()) };
+
+        // The crash has interrupted a resume from a later pause, whose state is still there.
+        let is_later = |resumed: &ResumedMachine| {
+            let is_saved = save.parts.iter().any(|part| part.image == resumed.image);
+            let (seconds, nanos) = resumed.began.get_timestamp().map_or((0, 0), |began| began.to_unix());
+            resumed.record.id == id && !is_saved && Duration::new(seconds, nanos) > Duration::from_millis(save.unix_ms)
+        };
+        if ResumedMachine::all(self.local.store()).iter().any(is_later) {
+            return Ok(());
+        }
 
         for part in &save.parts {
             let record = self.recovered(&State::default(), &save, part);

@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 
 use agent::protocol::workload::{Report, WorkloadRequest};
 use agent::protocol::{self, Failed, FromAgent, ToAgent};
-use agent::sandbox::FileOperation;
+use agent::sandbox::{FileOperation, ProgramAction};
 use api::client::UNSAVED_ERRNO;
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
@@ -106,6 +106,8 @@ fn mode_of(request: &ToAgent) -> Option<Mode> {
 
         ToAgent::Tunnel | ToAgent::Dial { .. } => Mode::Raw,
         ToAgent::Spawn(_) | ToAgent::Show(_) | ToAgent::Replay(_) => Mode::Program,
+
+        ToAgent::Tell { what: ProgramAction::Signal(_), .. } => Mode::Change,
 
         // A merge is saved when it is recorded, and input for a program with that program's end.
         ToAgent::Hello { .. }
@@ -357,6 +359,7 @@ mod tests {
     async fn only_replies_that_acknowledge_a_change_wait_for_a_save() {
         let exec = || ToAgent::Exec(Exec::default());
         let entry = || FromAgent::File(Entry::default());
+        let tell = |what| ToAgent::Tell { which: ProgramSelector::Pid(1), what };
         let output = || FromAgent::Stdout(vec![7; 20_000]);
         let write = || file(FileOperation::Write { attributes: Vec::new() });
 
@@ -368,6 +371,8 @@ mod tests {
             (vec![ToAgent::Get { path: "a".into() }], vec![(FromAgent::Data(vec![1]), false), (FromAgent::Done, false)]),
             (vec![ToAgent::Put { path: "a".into() }, ToAgent::OomKills], vec![(FromAgent::Done, true)]),
             (vec![ToAgent::AskStreaming { bytes: 0 }], vec![(output(), false), (FromAgent::Reply { bytes: 0 }, true)]),
+            (vec![tell(ProgramAction::InputEnd)], vec![(FromAgent::Done, false)]),
+            (vec![tell(ProgramAction::Signal(9))], vec![(FromAgent::Done, true)]),
             (vec![file(FileOperation::Remove)], vec![(FromAgent::Done, true)]),
             (
                 vec![ToAgent::Show(ProgramSelector::Pid(1))],

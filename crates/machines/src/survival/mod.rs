@@ -32,6 +32,7 @@ use membership::background::{run_to_completion, supervise};
 use membership::{LocalNode, OperationError};
 use node::peers::Stream;
 use node::registry::Machine;
+use node::settings::Record;
 use parking_lot::Mutex;
 use storage::saved::SavedMachine;
 use tokio::sync::Semaphore;
@@ -163,6 +164,11 @@ impl Protector {
         })
     }
 
+    /// Like [`Self::hold`], for a resumed machine whose lifetime has started again. Its save has the earlier end.
+    pub(crate) async fn hold_new_lifetime(self: &Arc<Self>, record: &Record) -> Result<(), OperationError> {
+        if record.ends_unix_ms.is_some() && self.has_standby(record.id) { self.hold(record.id).await } else { Ok(()) }
+    }
+
     /// Waits until machines that have ended here cannot return.
     ///
     /// # Errors
@@ -209,7 +215,7 @@ impl Protector {
         let reason = match (exemption, tracked.and_then(|tracked| tracked.lapse.as_ref())) {
             (Some(exemption), _) => Some(exemption.to_string()),
             (None, Some(cause)) => Some(format!("it cannot be saved: {cause}")),
-            (None, None) if standby.is_some() && tracked.is_none_or(Tracked::is_complete) => None,
+            (None, None) if standby.is_some() && tracked.is_some_and(Tracked::is_complete) => None,
             (None, None) => Some("it has not been saved yet".to_owned()),
         };
 
@@ -263,7 +269,7 @@ impl Protector {
             match timeout_at(deadline, saving).await {
                 Ok(Ok(())) => return Ok(()),
                 Ok(Err(error)) => {
-                    lapse = Some(error.to_string()).filter(|_| has_standby && began.elapsed() >= LAPSE_AFTER);
+                    lapse = (has_standby && began.elapsed() >= LAPSE_AFTER).then(|| error.to_string());
                     sleep(RETRY_DELAY).await;
                 }
                 Err(_) if has_standby => lapse = Some(format!("a save has taken more than {} s", HOLD_TIMEOUT.as_secs())),
@@ -323,13 +329,15 @@ impl Protector {
             self.local.until_settled(image).await?;
         }
 
-        // The slot comes first, so that a reply never waits behind a save that is still queued.
-        let (slots, lock_timeout) = match cause {
-            Cause::Reply => (&self.reply_slots, HOLD_TIMEOUT),
-            Cause::Background => (&self.background_slots, BACKGROUND_LOCK_TIMEOUT),
+        // A reply never waits behind a save that is still queued, and the replies of one machine take only one slot.
+        let turn = self.with_tracked(ids[0], |tracked| Arc::clone(&tracked.turn)).lock_owned();
+        let (turn, _slot, lock_timeout) = match cause {
+            Cause::Reply => (turn.await, self.reply_slots.acquire().await, HOLD_TIMEOUT),
+            Cause::Background => {
+                let slot = self.background_slots.acquire().await;
+                (turn.await, slot, BACKGROUND_LOCK_TIMEOUT)
+            }
         };
-        let _slot = slots.acquire().await;
-        let turn = self.with_tracked(ids[0], |tracked| Arc::clone(&tracked.turn)).lock_owned().await;
         if self.with_tracked(id, |tracked| tracked.has_saved(ticket)) || !self.is_open.load(Ordering::SeqCst) {
             return Ok(());
         }
@@ -435,14 +443,24 @@ impl Protector {
 
         let ticket = self.saver.ticket();
         let measuring = self.local.run_unlimited(move |service| {
-            Vec::from_iter(ids.into_iter().filter_map(|id| Some((id, service.machines().progress(id)?))))
+            // The worker of a locked machine may be in a freeze, and would hold up all others.
+            let machines = service.machines();
+            let measure = |id| if machines.is_locked(id) { Some((id, None)) } else { Some((id, Some(machines.progress(id)?))) };
+            Vec::from_iter(ids.into_iter().filter_map(measure))
         });
         let measured = measuring.await.unwrap_or_default();
 
-        for (id, progress) in &measured {
-            self.with_tracked(*id, |tracked| tracked.record_progress(*progress, ticket));
+        let mut started = Vec::new();
+        for (id, progress) in measured {
+            let has_started = self.with_tracked(id, |tracked| {
+                if let Some(progress) = progress {
+                    tracked.record_progress(progress, ticket);
+                }
+                progress.is_some() || tracked.saved_unix_ms.is_some()
+            });
+            started.extend(has_started.then_some(id));
         }
-        measured.into_iter().map(|(id, _)| id).collect()
+        started
     }
 
     fn start_save_if_due(self: &Arc<Self>, state: &State, unit: &[MachineId]) {

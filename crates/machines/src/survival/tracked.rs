@@ -62,9 +62,9 @@ impl Tracked {
         self.saved > ticket
     }
 
-    /// Returns whether the last save has every change that was acknowledged.
+    /// Returns whether the last save has every change that was acknowledged. That of an earlier owner may not.
     pub(super) fn is_complete(&self) -> bool {
-        self.released <= self.saved && self.lapse.is_none()
+        self.released < self.saved && self.lapse.is_none()
     }
 
     /// Returns whether the machine has changed, and its last save was long enough ago.
@@ -174,6 +174,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_save_that_lacks_an_acknowledged_change_protects_nothing() {
         let mut tracked = Tracked::new(1);
+        assert!(!tracked.is_complete());
         tracked.record_change(3);
         tracked.record_release(3);
 

@@ -265,6 +265,13 @@ impl KvmEngine {
 
 impl Machines for KvmEngine {
     fn connect(&self, machine: MachineId) -> Result<UnixStream, EngineError> {
+        // A parked guest would start before its new worker has the lease.
+        if self.running(machine)?.machine.is_suspended() {
+            let message = format!("machine {machine} is suspended");
+            let remedy = "connect its node to the cluster again".to_owned();
+            return Err(EngineError { kind: ErrorKind::Refused, message, remedy });
+        }
+
         let jailed = self.awake(machine)?;
         if jailed.class().devices() == Devices::None {
             let message = format!("machine {machine} is not a Linux guest");

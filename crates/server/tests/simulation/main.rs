@@ -306,6 +306,11 @@ mod scripted {
     }
 
     #[test]
+    fn the_lifetime_of_a_resume_survives_its_node() {
+        assert_passes(Script::ResumedLifetime);
+    }
+
+    #[test]
     fn a_group_survives_its_node() {
         assert_passes(Script::LostGroup);
     }

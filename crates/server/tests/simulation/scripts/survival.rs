@@ -13,7 +13,7 @@ use types::MachineId;
 
 use super::owners::{cut_off, expect};
 use super::{SETTLE, fork, host_of, write};
-use crate::clients::{Outcome, admin, text};
+use crate::clients::{DAY_MS, Outcome, admin, text};
 use crate::process::Process;
 use crate::run::{is_healthy, reach};
 use crate::world::World;
@@ -129,7 +129,34 @@ pub(super) async fn stay_dead(world: &Arc<World>) -> Outcome {
         repair(world, LEARNER).await?;
         expect(host_of(world, id).is_err(), "a killed machine runs")?;
     }
-    Ok(())
+
+    // No node has this machine when all are killed.
+    let id = protected(world, LEARNER, json!({ "name": "orphan" })).await?;
+    world.process(LEARNER).crash();
+    while !world.process(0).state().is_orphaned(id) {
+        sleep(Duration::from_millis(1)).await;
+    }
+
+    let kill_all =
+        |process: Arc<Process>| async move { process.post::<Value>("/v1/machines/kill", json!({ "all": true })).await };
+    world.process(0).run(kill_all).await?;
+    sleep(TAKEOVER).await;
+    expect(host_of(world, id).is_err(), "a machine has escaped the kill of all")
+}
+
+/// A resume starts a lifetime again, and a recovery keeps its end.
+pub(super) async fn keep_the_lifetime(world: &Arc<World>, host: usize) -> Outcome {
+    let id = protected(world, host, json!({ "name": "work", "terms": { "lifetime_ms": DAY_MS } })).await?;
+    let resume = move |process: Arc<Process>| async move {
+        process.operate(id, "pause", json!({})).await?;
+        process.operate(id, "resume", json!({ "on": format!("node-{host}"), "lifetime_ms": 3 * DAY_MS })).await
+    };
+    world.process(host).run(resume).await?;
+
+    world.process(host).crash();
+    sleep(TAKEOVER).await;
+    let found = world.process(host_of(world, id)?).run(|heir| async move { heir.show("work").await }).await?;
+    expect(found.ends_unix_ms > Some(node::now_ms() + 2 * DAY_MS), "the machine has returned to its earlier lifetime")
 }
 
 pub(super) async fn return_as_a_group(world: &Arc<World>, host: usize) -> Outcome {
