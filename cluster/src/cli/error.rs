@@ -9,7 +9,7 @@ use types::ExitCode as Code;
 use super::contexts::ContextError;
 use super::paths::PathError;
 use agent::client::GuestError;
-use api::client::ClientError;
+use api::client::{ClientError, UNSAVED_ERRNO};
 use api::wire::ErrorBody;
 use rootfs::RootfsError;
 
@@ -131,6 +131,9 @@ impl CliError {
             Self::Input { .. } => ("INPUT", "check that the file exists and that this user may read it".to_owned()),
             Self::Write { .. } => ("INPUT", "choose a path that this user may write to, on a disk with free space".to_owned()),
             Self::Rootfs(error) => ("ROOTFS", error.remedy()),
+            Self::Guest(GuestError::Failed(failed)) if failed.errno == UNSAVED_ERRNO => {
+                ("OUTCOME_UNKNOWN", "check the machine's state before you repeat the command".to_owned())
+            }
             Self::Guest(error) => ("GUEST", error.remedy().to_owned()),
             Self::Runtime(_) => {
                 ("RUNTIME", "check the limits on processes and file descriptors with `farfork doctor`".to_owned())

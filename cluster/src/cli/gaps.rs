@@ -24,7 +24,10 @@ impl Gaps {
             gaps.add(format!("node {} did not respond; its machines are not listed", nodes.get(Some(*node))));
         }
         for node in &answer.lost {
-            gaps.add(format!("node {} is lost; its machines count as ended, but may still run", nodes.get(Some(*node))));
+            gaps.add(format!(
+                "node {} is lost; its unprotected machines count as ended, but may still run",
+                nodes.get(Some(*node))
+            ));
         }
         for id in &answer.saved {
             gaps.add(format!(

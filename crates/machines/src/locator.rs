@@ -410,6 +410,14 @@ impl Locator {
         found
     }
 
+    /// Returns whether the machine with an ID, or the end of one, has a standby.
+    #[must_use]
+    pub fn has_standby(&self, caller: &Caller, given: &str) -> bool {
+        let state = self.local.stale_state();
+        let Ok(short) = ShortId::parse(given) else { return false };
+        owned::matching(&state, caller, &short).any(|(id, _)| state.protections.contains_key(&id))
+    }
+
     /// Returns the last handover of a machine, if that began a moment ago.
     fn last_handover(&self, given: &str) -> Option<Handover> {
         let state = self.local.member().ok()?.consensus.stale();

@@ -76,6 +76,17 @@ impl ApiError {
         NodeError::Panicked.into()
     }
 
+    /// Turns the silence of a machine's node into [`ErrorCode::OutcomeUnknown`], since the machine may return to its last save.
+    pub(crate) fn into_unknown_outcome(self) -> Self {
+        if self.code != ErrorCode::NoAnswer {
+            return self;
+        }
+
+        let remedy =
+            "the machine continues from its last save if its node is lost; check its state before you repeat the request";
+        Self::new(ErrorCode::OutcomeUnknown, self.message, remedy)
+    }
+
     fn new(code: ErrorCode, message: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self { code, message: message.into(), remedy: remedy.into(), reason: None, errno: None, closes: false }
     }

@@ -77,6 +77,12 @@ pub(crate) async fn to_machines_node(Shared(app): Shared<App>, mut request: Requ
         found => found?,
     };
 
+    let is_change = !request.method().is_safe();
+    let explain = |error: ApiError| {
+        let may_return = is_change && app.services().locator.has_standby(&caller, &machine);
+        if may_return { error.into_unknown_outcome() } else { error }
+    };
+
     match node {
         // These requests may last long, and end with their client.
         Some(node)
@@ -84,9 +90,9 @@ pub(crate) async fn to_machines_node(Shared(app): Shared<App>, mut request: Requ
         {
             let gone = request.extensions().get::<ClientGone>().cloned().unwrap_or_default();
             request.extensions_mut().insert(Lane::Long);
-            gone.cancels(forward(&app, node, &caller, request)).await
+            gone.cancels(forward(&app, node, &caller, request)).await.map_err(explain)
         }
-        Some(node) => forward(&app, node, &caller, request).await,
+        Some(node) => forward(&app, node, &caller, request).await.map_err(explain),
         // These work for a lost machine, and have errors of their own.
         None if ["/rollback", "/checkpoints"].iter().any(|part| request.uri().path().contains(part)) => {
             Ok(next.run(request).await)

@@ -1,12 +1,12 @@
 //! Linux machines that survive the loss of their node. The simulation has the races of the protocol.
 
 use rustix::process::Signal;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::stage::Cluster;
 use crate::linux::{self, BASE, in_time, sh};
 use crate::real::family;
-use crate::support::Node;
+use crate::support::{Node, eventually, http};
 
 fn show(node: &Node, machine: &str) -> Value {
     node.json(&["show", machine])
@@ -34,7 +34,13 @@ fn real_machine_continues_elsewhere_after_a_crash_and_a_hang() {
 
     // The file in /tmp and the process exist only in memory.
     let process = sh(node, "b", "echo last > /tmp/note; sleep 1000 >/dev/null 2>&1 & echo $!");
+    let socket = node.socket.clone();
+    let request = json!({ "command": ["sh", "-c", "touch /tmp/began; sleep 1000"] }).to_string();
+    let interrupted = std::thread::spawn(move || http(&socket, "POST", "/v1/machines/b/exec", request.as_bytes()));
+    in_time("the request has begun", || linux::exec(node, "b", "ls /tmp/began").code == Some(0));
+
     cluster.crash(2);
+    assert_eq!(interrupted.join().unwrap().json()["error"]["code"], "OUTCOME_UNKNOWN");
 
     let node = cluster.node(0);
     wait_until_running(node, "b");
@@ -91,8 +97,8 @@ fn real_machines_of_a_single_node_return_after_its_crash() {
     assert_eq!(node.machines(), [id.as_str().unwrap()]);
 
     node.json(&["kill", "kept"]);
-    let usage = node.http("GET", "/v1/store", b"").json();
-    assert_eq!(usage["tenants"][0]["images"].as_array().unwrap().len(), 1, "only the template is left: {usage}");
+    let images = || node.http("GET", "/v1/store", b"").json()["tenants"][0]["images"].as_array().unwrap().len();
+    eventually("only the template is left in the store", || images() == 1);
 }
 
 /// Returns the CPU time of a node's processes, in hundredths of a second.

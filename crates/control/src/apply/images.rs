@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 
 use types::{Digest, Epoch, Name, NodeId, Reason, Tenant};
 
-use super::{CommandResult, nodes, tasks};
+use super::incarnation::check_incarnation;
+use super::{CommandResult, tasks};
 use crate::command::{CommandResponse, Refusal};
 use crate::state::{Hold, Holder, Image, ImageFacts, ImageKey, Resources, State};
 
 pub(super) fn add(state: &mut State, key: &ImageKey, facts: &ImageFacts, id: NodeId, incarnation: u64) -> CommandResult {
-    nodes::check_incarnation(state, id, incarnation)?;
+    check_incarnation(state, id, incarnation)?;
     // Allocate the epoch now, even if it goes unused: `state` is mutably borrowed below.
     let epoch = state.next_epoch();
     let (holders, now) = (BTreeMap::new(), state.time);

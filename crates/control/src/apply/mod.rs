@@ -4,6 +4,7 @@
 mod catalog;
 mod history;
 mod images;
+mod incarnation;
 mod jobs;
 mod networks;
 mod nodes;
@@ -26,6 +27,7 @@ pub use jobs::{JOBS_MAX, TASKS_MAX, TOTAL_TASKS_MAX};
 pub use nodes::check_replace;
 pub(crate) use pools::check_copies;
 
+use self::incarnation::check_incarnation;
 use crate::clock::Tick;
 use crate::command::{Command, CommandResponse, Entry, Refusal};
 use crate::state::table::Set;
@@ -114,7 +116,7 @@ fn execute(state: &mut State, command: &Command) -> CommandResult {
             all_or_none(state, transfers, |state, transfer| owned::transfer(state, *node, *incarnation, transfer))
         }
         Command::Protect { node, incarnation, standby, machines } => {
-            nodes::check_incarnation(state, *node, *incarnation)?;
+            check_incarnation(state, *node, *incarnation)?;
             all_or_none(state, machines, |state, (machine, epoch)| {
                 protections::protect(state, *node, *standby, *machine, *epoch)
             })
@@ -154,7 +156,7 @@ fn execute(state: &mut State, command: &Command) -> CommandResult {
             Ok(CommandResponse::Done)
         }
         Command::Report { node, incarnation, progress, gone, ended, local } => {
-            let reporter = nodes::check_incarnation(state, *node, *incarnation)?;
+            let reporter = check_incarnation(state, *node, *incarnation)?;
             reporter.local = local.unwrap_or(reporter.local);
             progress.iter().for_each(|(key, epoch, percent)| images::progress(state, *node, key, *epoch, *percent));
             // Apply task results before image changes, so that a task that finished before its image was lost keeps its result.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use types::{Digest, Epoch, Guard, Name, NodeId, Reason};
 
+use super::incarnation::check_incarnation;
 use super::{CommandResult, TOKEN_TERM, owned, protections, tasks};
 use crate::command::{CommandResponse, Refusal};
 use crate::state::format::WITH_CATALOG;
@@ -253,18 +254,6 @@ pub(super) fn give_back(state: &mut State, id: NodeId, epoch: Epoch) -> CommandR
     let node = state.nodes.get_mut(&id).ok_or(Refusal::UnknownNode(id))?;
     node.lease = node.lease.filter(|lease| lease.epoch != epoch);
     Ok(CommandResponse::Done)
-}
-
-/// Returns the node if `incarnation` is current and the node is not lost.
-pub(super) fn check_incarnation(state: &mut State, id: NodeId, incarnation: u64) -> Result<&mut Node, Refusal> {
-    let node = state.nodes.get_mut(&id).ok_or(Refusal::UnknownNode(id))?;
-    if node.incarnation != incarnation {
-        return Err(Refusal::OldStart { node: id, given: incarnation, current: node.incarnation });
-    }
-    if node.life == Life::Lost {
-        return Err(Refusal::GivenUp(id));
-    }
-    Ok(node)
 }
 
 /// Clears a node's lease and images, and retries or fails its tasks.

@@ -9,7 +9,8 @@ use std::time::Duration;
 use serde::Deserialize;
 use types::{MachineId, Name, NodeId, Secret, Tenant};
 
-use super::{CommandResult, nodes};
+use super::CommandResult;
+use super::incarnation::check_incarnation;
 use crate::command::{CommandResponse, Refusal};
 use crate::state::format::WITH_OWNERS;
 use crate::state::{Cause, Description, End, Life, NAME_LABEL, Owned, Place, State, Target, Transfer};
@@ -55,7 +56,7 @@ impl Facts {
 
 /// Applies a transfer of a node, if the machine has not changed since the node has decided on it.
 pub(super) fn transfer(state: &mut State, node: NodeId, incarnation: u64, transfer: &Transfer) -> CommandResult {
-    nodes::check_incarnation(state, node, incarnation)?;
+    check_incarnation(state, node, incarnation)?;
     let Transfer { machine, from, to, tenant, name, networks, description } = transfer.clone();
 
     check_open(state, machine, node)?;

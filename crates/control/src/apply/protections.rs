@@ -2,7 +2,8 @@
 
 use types::{Epoch, MachineId, NodeId};
 
-use super::{CommandResult, nodes, owned, paused};
+use super::incarnation::check_incarnation;
+use super::{CommandResult, owned, paused};
 use crate::command::{CommandResponse, Refusal};
 use crate::state::{Cause, End, PauseStep, Place, Promotion, Protection, State};
 
@@ -30,7 +31,7 @@ pub(super) fn unprotect(state: &mut State, node: NodeId, machine: MachineId, epo
 
 /// Turns an orphaned machine into a paused one, whose only copy is its standby's save.
 pub(super) fn promote(state: &mut State, node: NodeId, incarnation: u64, promotion: &Promotion) -> CommandResult {
-    nodes::check_incarnation(state, node, incarnation)?;
+    check_incarnation(state, node, incarnation)?;
     let Promotion { machine, epoch, image, record } = promotion.clone();
 
     let is_due = state.is_orphaned(machine) && state.standby_of(machine) == Some(node);
