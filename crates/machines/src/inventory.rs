@@ -453,7 +453,7 @@ impl Machines {
             Ok(machine_answer(service, service.machines().machine(id)?))
         });
         let answer = setting.await?;
-        self.save_lifetime(guard).await;
+        self.save_lifetime(guard).await?;
         Ok(answer)
     }
 
@@ -469,8 +469,7 @@ impl Machines {
         };
 
         self.local.service().machines().set_lifetime(&guard, lifetime)?;
-        self.save_lifetime(guard).await;
-        Ok(())
+        self.save_lifetime(guard).await
     }
 
     /// Like [`Self::renew_lifetime`], but never shortens the lifetime.
@@ -484,7 +483,7 @@ impl Machines {
         let ends = self.local.machine(id)?.ends;
         if ends.zip(lifetime).is_some_and(|(ends, lifetime)| ends < Instant::now() + lifetime) {
             self.local.service().machines().set_lifetime(&guard, lifetime)?;
-            self.save_lifetime(guard).await;
+            self.save_lifetime(guard).await?;
         }
         Ok(())
     }
@@ -495,17 +494,14 @@ impl Machines {
         Ok(self.local.member()?.call(node, &peers::set_lifetime(id, lifetime_ms), TRANSFER_TIMEOUT).await?)
     }
 
-    /// Brings a machine's new lifetime to its checkpoints and its standby. After a failure, that continues in the background, since
-    /// a refusal would let the machine expire.
-    async fn save_lifetime(self: &Arc<Self>, guard: MachineGuard) {
+    /// Brings a machine's new lifetime to its checkpoints and its standby.
+    async fn save_lifetime(self: &Arc<Self>, guard: MachineGuard) -> Result<(), OperationError> {
         let id = guard.id();
         self.update_checkpoints(guard).await;
-
-        if let Err(error) = self.locator.protector.hold(id).await {
-            tracing::warn!(machine = %id, %error, "cannot save a new lifetime on the machine's standby; will retry");
-        }
+        self.locator.protector.hold(id).await
     }
 
+    /// Without a quorum, this continues in the background, since a refusal would let the machine expire.
     async fn update_checkpoints(self: &Arc<Self>, guard: MachineGuard) {
         let id = guard.id();
         if !self.checkpoints.exist_for(id) {

@@ -16,6 +16,7 @@ use uuid::Uuid;
 
 use crate::paused::record_of;
 use crate::saved::SavedMachine;
+use crate::standby::Save;
 
 /// Timeout for the response of each node.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -39,7 +40,8 @@ impl ReferencesRequest {
 
         // A stop saves a machine before it ends it, so the saved machines are listed second.
         let saved = SavedMachine::unrecorded(local);
-        let records = saved.iter().map(|saved| &saved.record);
+        let protected = Save::records(local);
+        let records = saved.iter().map(|saved| &saved.record).chain(&protected);
         let of_saved = records.flat_map(|record| record.history.iter().flat_map(|history| bases(&record.tenant, history)));
 
         of_running.chain(of_saved).filter(|id| self.0.contains(id)).collect()

@@ -87,6 +87,15 @@ impl Save {
         note.is_some_and(|note| note.save.parts.iter().any(|part| part.file() == *name))
     }
 
+    /// Returns the records of the saved machines in a node's store that may still return from there.
+    pub(crate) fn records(local: &LocalNode) -> Vec<Record> {
+        let state = local.stale_state();
+        let may_return = |record: &Record| local.member().is_err() || state.protections.contains_key(&record.id);
+
+        let parts = local.store().notes().all::<Note>(KIND).into_iter().flat_map(|note| note.save.parts);
+        parts.map(|part| part.record).filter(may_return).collect()
+    }
+
     fn key(&self) -> String {
         match self.parts.as_slice() {
             [part] => part.record.id.to_string(),

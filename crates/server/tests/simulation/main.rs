@@ -311,6 +311,11 @@ mod scripted {
     }
 
     #[test]
+    fn the_base_of_a_branch_survives_its_node() {
+        assert_passes(Script::OrphanBases);
+    }
+
+    #[test]
     fn a_group_survives_its_node() {
         assert_passes(Script::LostGroup);
     }

@@ -267,7 +267,7 @@ fn lose_files(process: &Process) {
 }
 
 /// Commits a command through a voter, however long that takes.
-async fn as_administrator(world: &World, command: Command) {
+pub(crate) async fn as_administrator(world: &World, command: Command) {
     loop {
         let mut voters = world.processes();
         voters.retain(|process| world.hosts.lock()[process.host].is_voter);
@@ -458,10 +458,10 @@ async fn mount_all(process: Arc<Process>) -> Outcome {
     let lost: Vec<File> = world.acknowledged.lock().keys().filter(|file| is_lost(file)).cloned().collect();
     world.acknowledged.lock().retain(|file, _| !lost.contains(file));
 
-    // Only snapshots may be left, and those may have a volume at the same path already.
+    // A snapshot may have a volume at the same path already.
     let is_built = |file: &File| matches!(file, File::Image(name) if name.name.as_str().starts_with(BUILT_PREFIX));
-    let has_built_template = world.acknowledged.lock().keys().any(is_built);
-    if !lost.is_empty() || !has_built_template {
+    world.acknowledged.lock().retain(|file, _| is_built(file));
+    if !lost.is_empty() || world.acknowledged.lock().is_empty() {
         process.build().await?;
     }
 

@@ -138,7 +138,7 @@ async fn check_requests(process: Arc<Process>, id: MachineId) -> Outcome {
 }
 
 /// Returns a new machine and its branch, and the base of the branch's diffs.
-async fn branch_with_base(world: &World, host: usize) -> Result<([MachineId; 2], Uuid), String> {
+pub(super) async fn branch_with_base(world: &World, host: usize) -> Result<([MachineId; 2], Uuid), String> {
     let create = move |process: Arc<Process>| async move {
         let before = bases_in(&process.state());
         let parent = fork(&process, host, json!({})).await?;

@@ -7,15 +7,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::wire::{CreateNetworkRequest, EventKind, HistoryAnswer};
+use control::Command;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 use types::MachineId;
 
 use super::owners::{cut_off, expect};
-use super::{SETTLE, fork, host_of, write};
+use super::stops::branch_with_base;
+use super::{SETTLE, expect_refusal, fork, host_of, write};
 use crate::clients::{DAY_MS, Outcome, admin, text};
 use crate::process::Process;
-use crate::run::{is_healthy, reach};
+use crate::run::{as_administrator, bases_in, is_healthy, reach};
 use crate::world::World;
 
 /// Time in which a machine runs again after the loss of its node.
@@ -49,7 +51,14 @@ pub(super) async fn lose_the_owner(world: &Arc<World>, host: usize) -> Outcome {
         if loss == Loss::Restart {
             Process::start(world, owner).await;
         }
-        sleep(TAKEOVER).await;
+        if loss == Loss::Cut {
+            let extend = move |process: Arc<Process>| async move {
+                process.operate(id, "lifetime", json!({ "lifetime_ms": DAY_MS })).await
+            };
+            expect_refusal(world.process(owner).run(extend).await, "OUTCOME_UNKNOWN")?;
+        } else {
+            sleep(TAKEOVER).await;
+        }
 
         let heir = host_of(world, id)?;
         expect(heir != owner || loss == Loss::Restart, "a node that is cut off still runs its machine")?;
@@ -157,6 +166,25 @@ pub(super) async fn keep_the_lifetime(world: &Arc<World>, host: usize) -> Outcom
     sleep(TAKEOVER).await;
     let found = world.process(host_of(world, id)?).run(|heir| async move { heir.show("work").await }).await?;
     expect(found.ends_unix_ms > Some(node::now_ms() + 2 * DAY_MS), "the machine has returned to its earlier lifetime")
+}
+
+/// Garbage is collected while only a save knows a branch. The base of that branch's diffs must stay.
+pub(super) async fn keep_the_base(world: &Arc<World>) -> Outcome {
+    let ([_, child], base) = branch_with_base(world, LEARNER).await?;
+    acknowledge(world, child).await?;
+
+    let owner = world.process(LEARNER);
+    owner.crash();
+    as_administrator(world, Command::Revoke { node: owner.node }).await;
+    drop(owner);
+
+    let collect = move |process: Arc<Process>| async move {
+        process.collect_garbage(false).await?;
+        expect(process.state().is_orphaned(child), "the takeover has come before the collection")?;
+        sleep(TAKEOVER).await;
+        expect(bases_in(&process.state()).contains(&base), "the base of a protected machine was removed")
+    };
+    world.process(0).run(collect).await
 }
 
 pub(super) async fn return_as_a_group(world: &Arc<World>, host: usize) -> Outcome {
