@@ -37,8 +37,8 @@ pub struct TermsArguments {
     /// Action when a child's lifetime expires
     #[arg(long, value_enum, default_value_t)]
     at_end: AtEnd,
-    /// Save each child to a standby once it has a name or has run for 30 s, so that it survives the loss of its node [default: on,
-    /// or as the parent of a branch]
+    /// Save each child to a standby once it has a name or has run for 30 s, so that it survives the loss of its node [default: as
+    /// the parent of a branch, or as the node, which has it on]
     #[arg(long, value_name = "on|off", value_parser = on_or_off)]
     survive: Option<bool>,
     /// Allow children to reach this address, range or host name, even if it is denied. Without --deny, everything else is
@@ -90,7 +90,7 @@ pub(super) fn secrets(variables: &[(String, String)]) -> BTreeMap<String, Secret
     variables.iter().map(|(name, value)| (name.clone(), value.clone().into())).collect()
 }
 
-fn on_or_off(text: &str) -> Result<bool, String> {
+pub(super) fn on_or_off(text: &str) -> Result<bool, String> {
     match text {
         "on" => Ok(true),
         "off" => Ok(false),

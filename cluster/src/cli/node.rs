@@ -16,7 +16,7 @@ use types::Secret;
 
 use super::cpu::CpuArguments;
 use super::error::{CliError, CommandError};
-use super::lifetime::{TimeOrNone, time_or_none};
+use super::lifetime::{TimeOrNone, on_or_off, time_or_none};
 use super::{nodes, paths, size};
 
 /// Default of `--preserve-timeout`.
@@ -75,6 +75,10 @@ pub struct Arguments {
     /// every machine has a process from its fork on
     #[arg(long, env = "FARFORK_PARK_AFTER", value_name = "TIME|none", default_value = "5s", value_parser = time_or_none)]
     park_after: TimeOrNone,
+    /// Whether machines survive the loss of this node, unless their fork has its own --survive. Should be the same on all nodes of a
+    /// cluster
+    #[arg(long, env = "FARFORK_SURVIVE", value_name = "on|off", default_value = "on", value_parser = on_or_off, action = clap::ArgAction::Set)]
+    survive: bool,
     /// On the software CPU, the model of templates that are built without --cpu-model. Should be the same on all nodes of a cluster [default: x86-64-v3 if the cluster was created with it, otherwise x86-64-v2]
     #[arg(long, env = "FARFORK_DEFAULT_CPU_MODEL", value_name = "MODEL", value_enum)]
     default_cpu_model: Option<SoftwareModel>,
@@ -345,6 +349,7 @@ impl Arguments {
                 spare_children: self.spare_children,
                 park_after: self.park_after.0,
             },
+            survives_by_default: self.survive,
             allowed_uids: self.allow_uid.clone(),
             default_cpu_model: self.default_cpu_model,
             network: self.network_settings()?,

@@ -23,6 +23,9 @@ pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_farfork");
 pub(crate) const CPU: &str = "FARFORK_CPU";
 /// Environment variable for the number of nodes that store each template. Test nodes use 1 unless a test asks for more.
 const TEMPLATE_COPIES: &str = "FARFORK_TEMPLATE_COPIES";
+/// Environment variable that says whether machines are saved to a standby. Most tests count memory, files or ends, which must not
+/// depend on whether a machine has reached the age of its first save. So it is off unless a test asks for it.
+const SURVIVE: &str = "FARFORK_SURVIVE";
 
 /// `farfork node` process, killed on drop.
 pub(crate) struct Node {
@@ -67,7 +70,8 @@ impl Node {
         let socket = directory.path().join("run/farfork.sock");
         let log = directory.path().join("log");
         command.stderr(File::create(&log).unwrap());
-        for (variable, default) in [(CPU, vm::harness::backend().to_string()), (TEMPLATE_COPIES, "1".to_owned())] {
+        let cpu = vm::harness::backend().to_string();
+        for (variable, default) in [(CPU, cpu.as_str()), (TEMPLATE_COPIES, "1"), (SURVIVE, "off")] {
             if !command.get_envs().any(|(name, _)| name == variable) {
                 command.env(variable, default);
             }

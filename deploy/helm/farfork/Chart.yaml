@@ -8,4 +8,4 @@ kubeVersion: ">=1.30.0-0"
 home: https://github.com/farfork/farfork
 annotations:
   # What `farfork node --print-log-format` prints in appVersion.
-  farfork-log-format: "9"
+  farfork-log-format: "10"

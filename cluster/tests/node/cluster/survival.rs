@@ -1,12 +1,14 @@
 //! Linux machines that survive the loss of their node. The simulation has the races of the protocol.
 
+use std::process::Command;
+
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::stage::Cluster;
 use crate::linux::{self, BASE, in_time, sh};
 use crate::real::family;
-use crate::support::{Node, eventually, http};
+use crate::support::{Node, PROGRAM, eventually, http};
 
 fn show(node: &Node, machine: &str) -> Value {
     node.json(&["show", machine])
@@ -22,7 +24,9 @@ fn wait_until_running(node: &Node, machine: &str) {
 
 #[test]
 fn real_machine_continues_elsewhere_after_a_crash_and_a_hang() {
-    let mut cluster = Cluster::for_linux("survival", 3, 3);
+    let mut cluster = Cluster::unstarted("survival", 3);
+    cluster.node_args = vec![linux::cpu(), "--survive=on".to_owned()];
+    let mut cluster = cluster.joined(3);
     linux::provide(cluster.node(0), BASE);
     let node = cluster.node(0);
 
@@ -70,9 +74,16 @@ fn real_machine_continues_elsewhere_after_a_crash_and_a_hang() {
 
 #[test]
 fn real_machines_of_a_single_node_return_after_its_crash() {
-    let node = linux::node_with(BASE);
-    for (name, survive) in [("kept", "on"), ("killed", "on"), ("declined", "off")] {
-        node.json(&["fork", "base", "--name", name, "--survive", survive]);
+    let start = |directory| {
+        let mut command = Command::new(PROGRAM);
+        command.env_remove("FARFORK_SURVIVE");
+        Node::start_by(command, directory, &[&linux::cpu()])
+    };
+    let mut node = start(tempfile::tempdir().unwrap());
+    linux::provide(&node, BASE);
+
+    for flags in [&["kept"][..], &["killed"], &["declined", "--survive", "off"]] {
+        node.json(&[&["fork", "base", "--name"], flags].concat());
     }
     wait_until_protected(&node, "kept");
     wait_until_protected(&node, "killed");
@@ -82,11 +93,10 @@ fn real_machines_of_a_single_node_return_after_its_crash() {
     sh(&node, "kept", "echo first > /tmp/note");
     node.json(&["kill", "killed"]);
 
-    let mut node = node;
     let mut random = Vec::new();
     for round in 0..2 {
         sh(&node, "kept", &format!("echo {round} >> /tmp/note"));
-        node = Node::start_in(node.crash(), &[&linux::cpu()]);
+        node = start(node.crash());
 
         wait_until_running(&node, "kept");
         random.push(sh(&node, "kept", "head -c 16 /dev/urandom | md5sum"));

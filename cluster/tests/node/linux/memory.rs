@@ -188,7 +188,8 @@ fn real_cluster_pages_out_before_it_refuses_a_machine() {
     let cluster = cluster.joined(1);
     let node = cluster.node(0);
     provide(node, ROOMY);
-    let idle = fork(node, ROOMY, 1).remove(0);
+    // Paging out must not look like work, which a save would bring back into memory.
+    let idle = only_child(&node.json(&["fork", ROOMY.name, "--survive", "on"]));
     // Its memory must count even though its worker was forked under another ID.
     node.json(&["checkpoint", &idle]);
     node.json(&["rollback", &idle]);

@@ -93,6 +93,8 @@ pub struct Protector {
     background_slots: Semaphore,
     /// Set from the start of the node until it kills its machines on its way out.
     is_open: AtomicBool,
+    /// Whether the machines whose forks have made no choice are protected.
+    is_default: AtomicBool,
 }
 
 impl Protector {
@@ -111,7 +113,13 @@ impl Protector {
             reply_slots: Semaphore::new(node::cores::scale(REPLY_CONCURRENCY)),
             background_slots: Semaphore::new(node::cores::scale(BACKGROUND_CONCURRENCY)),
             is_open: AtomicBool::new(false),
+            is_default: AtomicBool::new(true),
         })
+    }
+
+    /// Sets whether the machines whose forks have made no choice are protected.
+    pub fn set_default(&self, is_default: bool) {
+        self.is_default.store(is_default, Ordering::Relaxed);
     }
 
     /// Starts the background tasks, once the node knows whether it is in a cluster.
@@ -209,7 +217,7 @@ impl Protector {
             Err(_) => self.standby.saves.latest(id).map(|_| self.local.id()),
         };
 
-        let exemption = exemption_in(&self.local, &state, &machine).or_else(|| self.unit_of(&machine).err());
+        let exemption = exemption_in(&self.local, &state, &machine, self.is_default()).or_else(|| self.unit_of(&machine).err());
         let tracked = self.tracked.lock();
         let tracked = tracked.get(&id);
         let reason = match (exemption, tracked.and_then(|tracked| tracked.lapse.as_ref())) {
@@ -232,7 +240,7 @@ impl Protector {
     fn mark_changed(&self, id: MachineId) -> Option<u64> {
         let machine = self.local.machine(id).ok();
         let is_wanted = machine.is_some_and(|machine| {
-            machine.is_live() && exemption_in(&self.local, &self.local.stale_state(), &machine).is_none()
+            machine.is_live() && exemption_in(&self.local, &self.local.stale_state(), &machine, self.is_default()).is_none()
         });
         if !self.is_open.load(Ordering::SeqCst) || !is_wanted && !self.has_standby(id) {
             return None;
@@ -426,7 +434,9 @@ impl Protector {
     async fn measure(&self, state: &State) -> Vec<MachineId> {
         let is_concerned = |machine: &Machine| {
             let has_save = state.protections.contains_key(&machine.forked.id);
-            machine.is_live() && !machine.is_starting() && (has_save || exemption_in(&self.local, state, machine).is_none())
+            machine.is_live()
+                && !machine.is_starting()
+                && (has_save || exemption_in(&self.local, state, machine, self.is_default()).is_none())
         };
         let ids = BTreeSet::from_iter(
             self.local.service().machines().select(|machine| is_concerned(machine).then_some(machine.forked.id)),
@@ -528,7 +538,7 @@ impl Protector {
     /// Returns the machines that are saved with one, including itself, or the reason why they are not.
     fn unit_of(&self, machine: &Machine) -> Result<Vec<MachineId>, Exemption> {
         let id = machine.forked.id;
-        exemption_of(machine).map_or(Ok(()), Err)?;
+        exemption_of(machine, self.is_default()).map_or(Ok(()), Err)?;
         if machine.terms.networks.is_empty() {
             return Ok(vec![id]);
         }
@@ -538,7 +548,8 @@ impl Protector {
     }
 
     fn exemption_of_unit(&self, ids: &[MachineId]) -> Option<Exemption> {
-        let is_exempt = |id: &MachineId| self.local.machine(*id).is_ok_and(|machine| exemption_of(&machine).is_some());
+        let is_exempt =
+            |id: &MachineId| self.local.machine(*id).is_ok_and(|machine| exemption_of(&machine, self.is_default()).is_some());
         if ids.len() > GROUP_MAX { Some(Exemption::LargeGroup) } else { ids.iter().any(is_exempt).then_some(Exemption::Peer) }
     }
 
@@ -556,6 +567,10 @@ impl Protector {
             Ok(_) => !self.leases.standbys(id).is_empty(),
             Err(_) => self.tracked.lock().contains_key(&id) || self.has_standby(id),
         }
+    }
+
+    fn is_default(&self) -> bool {
+        self.is_default.load(Ordering::Relaxed)
     }
 
     fn with_tracked<T>(&self, id: MachineId, change: impl FnOnce(&mut Tracked) -> T) -> T {

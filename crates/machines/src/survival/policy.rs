@@ -17,6 +17,8 @@ pub(super) enum Exemption {
     Kind,
     #[display("it was forked with --survive off")]
     Declined,
+    #[display("its node runs with --survive off")]
+    Unrequested,
     #[display("it writes to a volume")]
     Writer,
     #[display("it has no name, and has run for less than {} s", OWNED_AGE.as_secs())]
@@ -27,12 +29,15 @@ pub(super) enum Exemption {
     LargeGroup,
 }
 
-/// Returns the reason why a machine gets no standby, even if it is owned and alone.
-pub(super) fn exemption_of(machine: &Machine) -> Option<Exemption> {
+/// Returns the reason why a machine gets no standby, even if it is owned and alone. `is_default` says whether this node protects
+/// the machines whose forks have made no choice.
+pub(super) fn exemption_of(machine: &Machine, is_default: bool) -> Option<Exemption> {
     if !machine.purpose.is_user() || !machine.has_agent() {
         Some(Exemption::Kind)
     } else if machine.terms.survive == Some(false) {
         Some(Exemption::Declined)
+    } else if machine.terms.survive.is_none() && !is_default {
+        Some(Exemption::Unrequested)
     } else if machine.writes_to_volume() {
         Some(Exemption::Writer)
     } else {
@@ -41,8 +46,8 @@ pub(super) fn exemption_of(machine: &Machine) -> Option<Exemption> {
 }
 
 /// Like [`exemption_of`], but also for a machine that is not owned.
-pub(super) fn exemption_in(local: &LocalNode, state: &State, machine: &Machine) -> Option<Exemption> {
-    exemption_of(machine).or_else(|| (!is_owned(local, state, machine)).then_some(Exemption::Young))
+pub(super) fn exemption_in(local: &LocalNode, state: &State, machine: &Machine, is_default: bool) -> Option<Exemption> {
+    exemption_of(machine, is_default).or_else(|| (!is_owned(local, state, machine)).then_some(Exemption::Young))
 }
 
 /// A node outside a cluster has no log, and applies the same rules by itself.

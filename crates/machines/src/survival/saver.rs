@@ -206,7 +206,7 @@ impl Saver {
         for guard in guards {
             let machine = self.local.service().machines().running(guard.id())?;
             transition(machine.lifecycle, Step::Copy).map_err(NodeError::from)?;
-            if machine.is_starting() || exemption_of(&machine).is_some() {
+            if machine.is_starting() || exemption_of(&machine, true).is_some() {
                 return Err(busy(guard.id()));
             }
         }

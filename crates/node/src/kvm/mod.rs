@@ -536,7 +536,9 @@ impl Machines for KvmEngine {
         if self.parking.may_still_park(&machine, cause) && jailed.may_be_parked() {
             return Ok(0);
         }
-        jailed.page_out(cause).map_err(pool_error)
+
+        // A save would bring the memory back.
+        machine.upkeep(&jailed, || jailed.page_out(cause)).map_err(pool_error)
     }
 
     fn page_out_room_bytes(&self) -> u64 {

@@ -22,7 +22,6 @@ use vm::pool::{ForkOptions, Jailed, Parked, PoolError, RateLimits};
 use super::errors::{pool_error, unknown_machine};
 use crate::engine::{EngineError, Identify, Progress};
 use crate::guest::guest_error;
-use crate::guest::quiet::{Quiet, quiet_time};
 
 static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
 
@@ -47,8 +46,10 @@ struct State {
     limits: Option<RateLimits>,
     /// The CPU time of its earlier workers.
     earlier_cpu: Duration,
-    /// The CPU time in which its agent has answered whether it may be parked.
-    probe_cpu: Duration,
+    /// The CPU time that the node has caused, by asking whether it may be parked and by paging it out.
+    upkeep_cpu: Duration,
+    /// The CPU time of its worker when such work has begun, until that ends.
+    upkeep_since: Option<Duration>,
     /// The disk writes of its earlier workers.
     earlier_writes: u64,
     /// The time from which its guest must not run.
@@ -79,7 +80,8 @@ impl Parkable {
             is_paused: false,
             limits: None,
             earlier_cpu: Duration::ZERO,
-            probe_cpu: Duration::ZERO,
+            upkeep_cpu: Duration::ZERO,
+            upkeep_since: None,
             earlier_writes: 0,
             lease: None,
         };
@@ -107,24 +109,27 @@ impl Parkable {
     pub(super) fn progress(&self) -> Option<Progress> {
         let state = self.state.lock();
         let (writes, cpu) = match &state.form {
-            Form::Awake(jailed) => (jailed.disk_writes(), jailed.cpu_time().unwrap_or_default()),
+            Form::Awake(jailed) => (jailed.disk_writes(), state.upkeep_since.or_else(|| jailed.cpu_time()).unwrap_or_default()),
             Form::Parked(_) => (0, Duration::ZERO),
             Form::Unstarted(_) | Form::Killed => return None,
         };
 
         Some(Progress {
             changes: state.earlier_writes + writes,
-            cpu: (state.earlier_cpu + cpu).saturating_sub(state.probe_cpu),
+            cpu: (state.earlier_cpu + cpu).saturating_sub(state.upkeep_cpu),
         })
     }
 
-    /// Asks the machine's guest whether it is idle. The CPU time of that does not count as [progress](Self::progress).
-    pub(super) fn probe(&self, jailed: &Jailed) -> Quiet {
-        let before = jailed.cpu_time().unwrap_or_default();
-        let quiet = quiet_time(&|| jailed.connect(PORT).ok());
+    /// Does work whose CPU time in the machine's worker does not count as [progress](Self::progress).
+    pub(super) fn upkeep<T>(&self, jailed: &Jailed, work: impl FnOnce() -> T) -> T {
+        self.state.lock().upkeep_since.get_or_insert_with(|| jailed.cpu_time().unwrap_or_default());
+        let outcome = work();
 
-        self.state.lock().probe_cpu += jailed.cpu_time().unwrap_or_default().saturating_sub(before);
-        quiet
+        let mut state = self.state.lock();
+        if let Some(before) = state.upkeep_since.take() {
+            state.upkeep_cpu += jailed.cpu_time().unwrap_or_default().saturating_sub(before);
+        }
+        outcome
     }
 
     /// Sets the time from which the guest must not run, for its present worker and for later ones.

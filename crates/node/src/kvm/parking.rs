@@ -6,6 +6,7 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use agent::protocol::PORT;
 use parking_lot::{Condvar, Mutex};
 use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::io::Errno;
@@ -15,7 +16,7 @@ use vm::pool::{Jailed, PageOutCause, Parked};
 
 use super::parkable::{Form, Parkable};
 use crate::engine::{EngineError, ErrorKind};
-use crate::guest::quiet::Quiet;
+use crate::guest::quiet::{Quiet, quiet_time};
 
 /// Interval at which unused machines are looked for, and timers are checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -288,7 +289,7 @@ impl Parking {
         let asked = Instant::now();
         let quiet = match machine.form() {
             Form::Awake(jailed) if jailed.may_be_parked() && machine.awake_and_unused_since().is_some() => {
-                machine.probe(&jailed)
+                machine.upkeep(&jailed, || quiet_time(&|| jailed.connect(PORT).ok()))
             }
             _ => Quiet::BUSY,
         };

@@ -74,6 +74,7 @@ pub fn run(settings: &Settings) -> Result<(), StartError> {
     service.machines().set_vcpu_millis(settings.vcpu_millis);
     service.machines().drop_caches_after(settings.drop_caches_after);
     let app = App::new(service, data.node(), Limits::of_host(settings.connections_max));
+    app.services().protector.set_default(settings.survives_by_default);
     if runs_guests {
         app.services().registries.start_transfers(settings.template_keys.clone());
     }

@@ -21,6 +21,8 @@ pub struct Settings {
     pub default_cpu_model: Option<SoftwareModel>,
     /// Work that is done in advance of forks.
     pub preparation: ::node::kvm::Preparation,
+    /// Whether machines are saved to a standby unless their forks decline that.
+    pub survives_by_default: bool,
     /// Users of the host who may use the socket, besides root and the node's own user.
     pub allowed_uids: Vec<u32>,
     /// Connections to other nodes, and the network of guests.

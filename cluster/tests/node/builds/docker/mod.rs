@@ -163,8 +163,8 @@ fn real_containers_that_may_need_avx_get_a_hint() {
 }
 
 #[test]
-fn real_containers_outlive_their_socket_and_end_with_their_node() {
-    let Some(mut stage) = Stage::start() else { return };
+fn real_containers_outlive_their_socket_and_their_node() {
+    let Some(mut stage) = Stage::with(&["--guest-router", "--survive=on"]) else { return };
     let socket = stage.socket();
     let mut server = stage.listen(0);
     assert_eq!(socket.metadata().unwrap().permissions().mode() & 0o777, 0o600);
@@ -196,7 +196,7 @@ fn real_containers_outlive_their_socket_and_end_with_their_node() {
     assert_eq!(stage.machines(), [0, 0]);
     assert_eq!(stage.command(0, &["--", "sh", "-c", "exit 9"]).status().unwrap().code(), Some(9));
 
-    // A move loses no output, and the loss of a node ends its containers.
+    // Neither a move nor the loss of a node loses output.
     stage.sh(0, "docker run -d --name b box sh -c 'echo one; until test -e /go; do sleep 0.1; done; echo two; sleep 999'");
     let machine = stage.cluster.node(0).machines().remove(0);
     let mut follower =
@@ -208,7 +208,10 @@ fn real_containers_outlive_their_socket_and_end_with_their_node() {
     }
     stage.cluster.node(0).cli(&["exec", &machine, "touch", "/go"]);
     assert_eq!(lines.next().unwrap(), "two");
+    stage.sh(0, "docker exec b touch /kept");
     stage.cluster.crash(2);
+    eventually("the container runs again", || stage.cluster.node(0).cli(&["exec", &machine, "true"]).code == Some(0));
+    assert_eq!(stage.sh(0, "docker exec b ls /kept; docker logs b; docker kill b"), "/kept\none\ntwo\nb\n");
     eventually("the follower ends", || follower.try_wait().unwrap().is_some());
     assert_eq!(lines.collect::<Vec<_>>(), ["137"]);
     assert_eq!(stage.sh(0, "docker rm b; docker ps -aq"), "b\n");
