@@ -57,9 +57,9 @@ pub(super) async fn race_lifetimes(process: Arc<Process>) -> Outcome {
     process.world.process(other_host(&process.world, 0)).run(change_without_quorum).await
 }
 
-/// Without a quorum, a machine with a checkpoint accepts a lifetime and saves it later, but refuses network rules.
+/// Without a quorum, an unprotected machine with a checkpoint accepts a lifetime and saves it later, but refuses network rules.
 async fn change_without_quorum(process: Arc<Process>) -> Outcome {
-    let id = fork(&process, process.host, json!({ "terms": { "lifetime_ms": DAY_MS } })).await?;
+    let id = fork(&process, process.host, json!({ "terms": { "lifetime_ms": DAY_MS, "survive": false } })).await?;
     process.operate(id, "checkpoint", json!({})).await?;
 
     process.world.hosts.lock()[process.host].side = true;
