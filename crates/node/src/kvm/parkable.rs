@@ -109,7 +109,9 @@ impl Parkable {
     pub(super) fn progress(&self) -> Option<Progress> {
         let state = self.state.lock();
         let (writes, cpu) = match &state.form {
-            Form::Awake(jailed) => (jailed.disk_writes(), state.upkeep_since.or_else(|| jailed.cpu_time()).unwrap_or_default()),
+            Form::Awake(jailed) => {
+                (jailed.disk_writes(), state.upkeep_since.or_else(|| jailed.cpu_time().ok()).unwrap_or_default())
+            }
             Form::Parked(_) => (0, Duration::ZERO),
             Form::Unstarted(_) | Form::Killed => return None,
         };
