@@ -85,6 +85,8 @@ pub struct Machine {
     pub is_stopped: bool,
     /// The time from which the guest must not run, because another node may take it over.
     pub lease: Option<tokio::time::Instant>,
+    /// Whether it has been frozen for a standby. Its memory may then have pages twice: as saved, and as written since.
+    pub is_saved: bool,
     /// Whether a caller is killing or reaping the machine.
     pub is_claimed: bool,
     /// The end that this caller is about to record, unless it is a plain kill. Clients may ask for the reason before that.

@@ -51,6 +51,7 @@ fn machine(id: MachineId) -> Machine {
         is_killed_on_request: false,
         is_successor: false,
         lease: None,
+        is_saved: false,
         exit: None,
     }
 }

@@ -318,6 +318,7 @@ impl Machines {
             lifecycle: spec.settings.lifecycle(),
             is_stopped: false,
             lease: spec.settings.lease,
+            is_saved: false,
             is_claimed: false,
             claimed_end: None,
             is_killed_on_request: false,

@@ -34,6 +34,8 @@ const IDLE_FACTOR: u32 = 10;
 const PAGE_OUT_ROUND: Duration = Duration::from_millis(250);
 /// Time for which small machines may exceed the limit while the node parks or pages them out, as long as the host has memory.
 const PARKING_TIME: Duration = Duration::from_secs(10);
+/// The same for machines that have been saved to a standby, while they release the layers of earlier saves.
+const RELEASE_TIME: Duration = Duration::from_secs(10);
 const SMALL_BYTES_MAX: u64 = 16 << 20;
 /// A step that frees fewer bytes than this has reached the end of a machine's private memory.
 const PAGE_OUT_PART_MIN: u64 = 1 << 20;
@@ -249,7 +251,19 @@ impl Machines {
             spared.extend(self.accounts().small_machines());
         }
 
-        let allowed_bytes = limit_bytes.saturating_add(self.accounts().bytes_of(&spared));
+        // Saves must not kill a machine that would fit without them. Until it has released its old layers, they may exceed its
+        // own memory, and after that they may be as large.
+        let is_saved =
+            |machine: &crate::registry::Machine| machine.is_saved && machine.is_live() && !spared.contains(&machine.forked.id);
+        let mut saved = HashSet::from_iter(self.select(|machine| is_saved(machine).then_some(machine.forked.id)));
+        if !saved.is_empty() && !host_has_memory() {
+            saved.clear();
+        } else if time_over_limit.is_some_and(|time| time < RELEASE_TIME) {
+            spared.extend(saved.drain());
+        }
+
+        let repeated_bytes = self.accounts().bytes_of(&saved) / 2;
+        let allowed_bytes = limit_bytes.saturating_add(self.accounts().bytes_of(&spared) + repeated_bytes);
         let excess_bytes = if used_bytes > allowed_bytes { self.lasting_bytes().saturating_sub(allowed_bytes) } else { 0 };
         let was_over_limit = std::mem::replace(&mut self.accounts().was_over_limit, excess_bytes > 0);
         if was_over_limit && excess_bytes > 0 {

@@ -62,6 +62,11 @@ impl Service {
         let id = guard.id();
         let record = Record { console: self.machines.console_to_keep(id), ..self.machines.full_record(id)? };
 
+        self.machines.registry.change_unlocked(id, |machine| {
+            machine.is_saved = true;
+            Ok(())
+        })?;
+
         let before = self.machines.progress(id).unwrap_or_default();
         let (facts, _) = self.machines.freeze(id)?;
 
