@@ -81,7 +81,7 @@ pub(crate) struct KnownMachine {
     pub(crate) memory: u64,
     /// The numbers that it has had before, oldest first.
     pub(crate) earlier: Vec<u64>,
-    /// How many of those precede the last write that was acknowledged under protection. No recovery continues from one of them.
+    /// Number of those that precede the last write that was acknowledged under protection. No recovery continues from one of them.
     pub(crate) acknowledged: usize,
     /// Whether its kill was acknowledged.
     pub(crate) has_ended: bool,
