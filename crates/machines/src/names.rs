@@ -65,6 +65,10 @@ impl Names {
         if let Ok(member) = self.local.member()
             && !listed_in(&state).is_some_and(runs_here)
         {
+            // The first registration after an upgrade lists the machines that an earlier release has paused.
+            if listed_in(&state).is_none() {
+                member.wait_for_registration().await;
+            }
             state = member.read_or_stale().await;
         }
 

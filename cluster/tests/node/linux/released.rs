@@ -231,6 +231,10 @@ fn real_data_directory_and_exports_of_the_fourth_release_run() {
         return println!("SKIPPED: {why}");
     }
     let node = FOURTH.start(&network, FOURTH.unpack(), &[]);
+
+    // The node has not registered yet.
+    assert_eq!(node.http("GET", "/v1/machines/work", b"").json()["error"]["code"], "PAUSED");
+
     in_time("the node serves its templates", || node.cli(&["explain", "box"]).code == Some(0));
     assert_fourth_release_runs(&node);
 
