@@ -48,7 +48,8 @@ class Terms(TypedDict, total=False):
     is `NAME:/PATH`, `NAME:/PATH:ro` or `NAME:/PATH:cow`. `wait` is the time in seconds to wait for room, if a quota is reached
     or the cluster is full. `name` needs a single machine, and `env` applies to all programs that are started later.
 
-    With `survive=False`, the machines are not saved to a standby, and end with their node.
+    With `survive=False`, the machines are not saved to a standby, and end with their node. With `idle`, a machine is paused after
+    that many seconds without requests, traffic or CPU use, and the next request resumes it.
 
     `join` names private networks, and `aliases` are further DNS names of the machines on all of them. A branch cannot join.
 
@@ -66,6 +67,7 @@ class Terms(TypedDict, total=False):
     lifetime: float
     at_end: Literal["kill", "pause"]
     survive: bool
+    idle: float
     memory_limit: int
     cpu_limit: float
     disk_rate: int
@@ -116,6 +118,8 @@ def fields_of(given: Terms) -> dict[str, object]:
         terms["rate_limits"] = limits
     if "survive" in given:
         terms["survive"] = given["survive"]
+    if "idle" in given:
+        terms["idle_ms"] = milliseconds(given["idle"])
     if "volumes" in given:
         terms["volumes"] = mounts_of(given["volumes"])
 
@@ -397,6 +401,10 @@ class BaseMachine(ABC, Generic[N]):
         self.node = (await self._api.call("POST", f"/v1/paused/{self.id}/resume", on=on, lifetime_ms=milliseconds(lifetime)))[
             "node"
         ]
+
+    async def _start(self) -> None:
+        """Boots a machine that has ended unasked from its kept disk."""
+        self.node = (await self._api.call("POST", f"/v1/machines/{self.id}/start"))["node"]
 
     async def _snapshot(self, name: str, *, allow_variables: bool = False) -> None:
         """Saves the machine's current state as a template.

@@ -241,6 +241,11 @@ export class Machine implements AsyncDisposable {
     this.node = (await this.#api.call("post", "/v1/paused/{id}/resume", { path: this.#path, body })).node;
   }
 
+  /** Boots a machine that has ended unasked from its kept disk. */
+  async start(): Promise<void> {
+    this.node = (await this.#api.call("post", "/v1/machines/{id}/start", { path: this.#path })).node;
+  }
+
   /** Replaces the machine's private networks. `network` opens or closes its way out, which by default stays as it is. */
   async setNetworks(join: string[], { aliases, network }: { aliases?: string[]; network?: boolean } = {}): Promise<void> {
     const body = { networks: joinsOf({ join, aliases }), has_way_out: network };

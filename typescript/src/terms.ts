@@ -42,6 +42,8 @@ export interface Terms extends Resources, Cancellable {
   atEnd?: Schemas["AtEnd"];
   /** With `false`, the machines are not saved to a standby, and end with their node. */
   survive?: boolean;
+  /** Time without requests, traffic or CPU use after which a machine is paused. The next request resumes it. */
+  idleMs?: number;
   publish?: string[];
   /** Time to wait for room, if a quota is reached or the cluster is full. */
   waitMs?: number;
@@ -75,7 +77,7 @@ export function resourceFields({ network, allow, deny, volumes, cpuLimit, diskRa
 export function forkFields(given: Terms & JoinOptions): Schemas["BranchRequest"] {
   const { name, env, on, network, labels, publish, survive } = given;
   const networks = joinsOf(given);
-  const terms = { labels, publish, networks, survive, lifetime_ms: given.lifetimeMs, at_end: given.atEnd, ...resourceFields(given, networks.length > 0) };
+  const terms = { labels, publish, networks, survive, idle_ms: given.idleMs, lifetime_ms: given.lifetimeMs, at_end: given.atEnd, ...resourceFields(given, networks.length > 0) };
   return { name, env, exec: firstCommand(given), on, network, terms, limit_bytes: given.memoryLimitBytes, wait_ms: given.waitMs };
 }
 

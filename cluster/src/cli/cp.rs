@@ -16,6 +16,8 @@ use agent::archive::{
 use agent::client::old_agents;
 use agent::protocol::{Failed, FromAgent, PIECE, ToAgent};
 use agent::sandbox::{FileOperation, FileOrder, Stat};
+use api::ErrorCode;
+use api::client::ClientError;
 use clap::Args;
 use rustix::io::Errno;
 use tokio::io::AsyncWriteExt;
@@ -58,6 +60,8 @@ const SKIPPED_MAX: usize = 1000;
 /// A file is replaced only once its copy is complete. It keeps its owner and mode, and becomes executable if the source is.
 ///
 /// A single file can also be copied out of a machine into a pipe or a device, such as /dev/stdout.
+///
+/// Files can also be copied out of a machine that has ended, while its disk is kept (see `farfork start`).
 ///
 /// Sparse files stay sparse. A sparse file copied from a machine may have an apparent size of up to 1 TiB.
 #[derive(Debug, Args)]
@@ -127,7 +131,10 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
             guest::explained(&id, context, put(&from, &id, path, context)).await?
         }
         (Location::Guest { id, path }, Location::Local(to)) => {
-            guest::explained(&id, context, get(&id, path, to, context)).await?
+            match guest::explained(&id, context, get(&id, path.clone(), to.clone(), context)).await {
+                Err(CliError::Client(error)) if has_ended(&error) => get_from_kept_disk(&id, path, to, error, context).await?,
+                outcome => outcome?,
+            }
         }
         _ => {
             return Err(CliError::Usage {
@@ -148,6 +155,31 @@ pub(crate) async fn run(arguments: Arguments, context: &Context) -> Result<ExitC
         stderr_line!("skipped {} more", outcome.skipped_count - outcome.skipped.len());
     }
     Ok(if outcome.skipped_count == 0 { types::ExitCode::Ok } else { types::ExitCode::Partial }.into())
+}
+
+/// Returns whether an error may be that of a machine which has ended. A node that has restarted since no longer knows that.
+fn has_ended(error: &ClientError) -> bool {
+    error.body().is_one_of(&[ErrorCode::Ended, ErrorCode::UnknownMachine])
+}
+
+/// Copies out of the disk that a machine has left. If it has left none, fails with the error of its end.
+async fn get_from_kept_disk(
+    id: &str,
+    path: String,
+    to: PathBuf,
+    end: ClientError,
+    context: &Context,
+) -> Result<Outcome, CliError> {
+    let reader = match context.client.open_disk(id).await {
+        Ok(opened) => opened.value.id.to_string(),
+        Err(error) => return Err(if has_ended(&error) { end } else { error }.into()),
+    };
+
+    let outcome = guest::explained(&reader, context, get(&reader, path, to, context)).await;
+    if let Err(error) = context.client.kill_one(&reader).await {
+        stderr_line!("warning: the temporary machine {reader} runs for up to an hour: {error}");
+    }
+    outcome
 }
 
 /// Copies into a machine.

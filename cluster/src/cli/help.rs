@@ -17,7 +17,7 @@ const EVERYDAY: [(&str, &str); 10] = [
 ];
 
 const GROUPS: [(&str, &[&str]); 6] = [
-    ("Machines", &["show", "inspect", "eval", "ps", "attach", "forward", "network", "lifetime", "move", "kill"]),
+    ("Machines", &["show", "inspect", "eval", "ps", "attach", "forward", "network", "lifetime", "move", "start", "kill"]),
     ("Saved state", &["pause", "resume", "snapshot", "checkpoint", "rollback", "template", "volume", "image"]),
     ("Branches", &["diff", "merge", "adopt", "log", "tree", "claim"]),
     ("Jobs and monitoring", &["job", "dashboard", "top", "events", "explain", "watch", "bench"]),

@@ -159,6 +159,7 @@ fn log_text(HistoryAnswer { events, checkpoints, effects, claims, .. }: &History
             EventKind::Rollback => format!("to {source}"),
             EventKind::Move => format!("from {source}"),
             EventKind::Recover => format!("to its state of {}, after the loss of {source}", message.unwrap_or_default()),
+            EventKind::Reboot => "from its disk".to_owned(),
             EventKind::Branch | EventKind::Merge => format!("of {source}"),
             EventKind::Adopt => match message {
                 Some(template) => format!("of {source}; the replaced state is the template {template}"),

@@ -41,6 +41,10 @@ pub struct TermsArguments {
     /// the parent of a branch, or as the node, which has it on]
     #[arg(long, value_name = "on|off", value_parser = on_or_off)]
     survive: Option<bool>,
+    /// Pause each child after this time without requests, traffic or CPU use. A request or a connection to one of its ports
+    /// resumes it [default: as the parent of a branch, or never]
+    #[arg(long, value_name = "TIME", value_parser = size::long_duration)]
+    idle: Option<Duration>,
     /// Allow children to reach this address, range or host name, even if it is denied. Without --deny, everything else is
     /// denied. May be repeated
     #[arg(long, value_name = "RANGE|NAME", requires = CONNECTED, value_delimiter = ',')]
@@ -66,7 +70,7 @@ impl TermsArguments {
     }
 
     pub(super) fn into_terms(self) -> Terms {
-        let Self { label, lifetime, at_end, survive, allow, deny, publish, volume, rates, .. } = self;
+        let Self { label, lifetime, at_end, survive, idle, allow, deny, publish, volume, rates, .. } = self;
         Terms {
             labels: label.into_iter().collect(),
             lifetime_ms: lifetime.map(milliseconds),
@@ -77,6 +81,7 @@ impl TermsArguments {
             volumes: volume,
             networks: Vec::new(),
             survive,
+            idle_ms: idle.map(milliseconds),
         }
     }
 }

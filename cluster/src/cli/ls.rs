@@ -23,7 +23,7 @@ const PAUSED_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// List machines, oldest first
 ///
-/// STATE is `running`, `pausing`, `paused`, `resuming`, `moving`, `replacing` (in a rollback or an adoption), or the reason of an exit.
+/// STATE is `running`, `pausing`, `paused`, `asleep`, `resuming`, `moving`, `replacing` (in a rollback or an adoption), or the reason of an exit.
 /// NODE is `local` on a node that is not in a cluster. With --wide, SETTLED shows how much of the machine's image is on its node,
 /// and FIRST is the time from the start of the fork until the first VM exit.
 #[derive(Debug, Default, Args)]
@@ -200,7 +200,7 @@ fn to_text(listing: &Listing, nodes: &NodeNames, is_wide: bool) -> String {
             short(machine.id.as_uuid()),
             nodes.machine_name(&machine.tenant, machine.name.as_deref()),
             or_dash(machine.template.clone()),
-            machine.lifecycle.unwrap_or(Lifecycle::Paused).to_string(),
+            machine.state().to_owned(),
             or_dash(None),
             size::age(machine.created_unix_ms, now),
             or_dash(None),

@@ -1,10 +1,10 @@
-//! `farfork pause`, `resume` and `snapshot`, and the list of paused machines.
+//! `farfork pause`, `resume`, `start` and `snapshot`, and the list of paused machines.
 
 use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use api::wire::{Lifecycle, ResumeRequest, Resumed, SnapshotRequest, Template};
+use api::wire::{ResumeRequest, Resumed, SnapshotRequest, Template};
 use clap::Args;
 use types::Name;
 use types::time::milliseconds;
@@ -47,6 +47,18 @@ pub struct ResumeArguments {
     lifetime: Option<Duration>,
 }
 
+/// Boot a machine that has ended from its disk, with the same ID
+///
+/// A protected machine that ends unasked, such as by a panic or for lack of memory, keeps its disk for a day. `farfork cp` reads
+/// that disk too, and `farfork kill` frees it.
+#[derive(Debug, Args)]
+#[command(after_help = "Example:\n  farfork start a3d9e37c")]
+pub struct StartArguments {
+    /// Name or ID of the machine
+    #[arg(value_name = "MACHINE", value_parser = machine)]
+    id: String,
+}
+
 /// Create a template from the current state of a running machine, which keeps running
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  farfork snapshot a3d9e37c checkpoint && farfork fork checkpoint")]
@@ -77,9 +89,19 @@ pub(crate) async fn resume(arguments: ResumeArguments, context: &Context) -> Res
     let request = ResumeRequest { on, lifetime_ms: lifetime.map(milliseconds) };
     let answer = context.client.resume(&id, &request).await?;
     drop(progress);
-    let Resumed { id: resumed, node } = answer.value;
-    let node = NodeNames::resolve(context, [Some(node)].into_iter()).await.get(Some(node));
-    context.output.answer(&answer.raw, || format!("{} runs on {node}\n", shown_as(&id, resumed)))?;
+    print_node(&id, &answer.raw, answer.value, context).await
+}
+
+pub(crate) async fn start(StartArguments { id }: StartArguments, context: &Context) -> Result<ExitCode, CliError> {
+    let progress = Progress::start(format!("booting {id}"));
+    let answer = context.client.start(&id).await?;
+    drop(progress);
+    print_node(&id, &answer.raw, answer.value, context).await
+}
+
+async fn print_node(given: &str, raw: &[u8], running: Resumed, context: &Context) -> Result<ExitCode, CliError> {
+    let node = NodeNames::resolve(context, [Some(running.node)].into_iter()).await.get(Some(running.node));
+    context.output.answer(raw, || format!("{} runs on {node}\n", shown_as(given, running.id)))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -110,7 +132,7 @@ pub(super) async fn list(quiet: bool, context: &Context) -> Result<ExitCode, Cli
             short(machine.id.as_uuid()),
             nodes.machine_name(&machine.tenant, machine.name.as_deref()),
             or_dash(machine.template.clone()),
-            machine.lifecycle.unwrap_or(Lifecycle::Paused).to_string(),
+            machine.state().to_owned(),
             nodes.list(&machine.copies),
             size::age(machine.created_unix_ms, identity::clock::wall()),
             labels(&machine.labels),

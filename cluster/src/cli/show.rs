@@ -91,7 +91,7 @@ fn paused(machine: &PausedMachine, nodes: &NodeNames) -> String {
     lines.add_some("name", machine.name.as_ref());
     lines.add_some("template", machine.template.as_ref());
     lines.add("tenant", &machine.tenant);
-    lines.add("state", machine.lifecycle.unwrap_or(Lifecycle::Paused));
+    lines.add("state", machine.state());
     lines.add("stored on", nodes.list(&machine.copies));
     lines.add("age", size::age(machine.created_unix_ms, identity::clock::wall()));
     machine.labels.iter().for_each(|(name, value)| lines.add("label", format!("{name}={value}")));

@@ -22,6 +22,10 @@ pub const TEMPLATE_LABEL: &str = "farfork.template";
 pub const SERVICE_LABEL: &str = "docker.service";
 /// Label with the number of seconds for which a machine stays paused after its lifetime has expired.
 pub const KEEP_PAUSED_LABEL: &str = "farfork.keep-paused";
+/// Label with the ID of the container that a machine runs for Docker's API.
+pub const CONTAINER_LABEL: &str = "docker.container";
+/// Label with the settings of a sandbox of E2B's API.
+pub const E2B_LABEL: &str = "farfork.e2b";
 /// The start of the keys of the records that only nodes may change, such as those of networks.
 pub const RESERVED_RECORDS: &str = "farfork.";
 /// The start of the keys of the records of groups' snapshots.

@@ -14,21 +14,24 @@ use api::wire::{BuildEvent, BuildStart, ModelChoice};
 use dockerfile::Config;
 use membership::OperationError;
 use node::NodeError;
-use node::guest::start::Start;
+use node::guest::start::{Start, add_warm_script};
 use node::guest::template::{BuildSpec, Root, WarmUp};
+use node::kept::KeptDisk;
 use parking_lot::Mutex;
 use rootfs::boot_files::{self, BootFiles};
 use serde::Serialize;
 use types::profile::X86_64_V3;
-use types::{Digest, DiskSize, FullName, MemorySize};
+use types::{Digest, DiskSize, FullName, ImageId, MemorySize};
 
 use crate::cache::{Claim, Layer, Slot};
-use crate::machine::{ImageRecord, Machine, Network, WARM_SCRIPT};
+use crate::machine::{ImageRecord, Machine, Network};
 use crate::{Build, BuildError, Builds, blocking, uncancelled};
 
 /// RAM of the machines that run a Dockerfile's steps, unless the template gets more.
 pub(crate) const BUILD_MEMORY_BYTES: u64 = 2 << 30;
 pub(crate) const STAGE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Timeout for each stage of the boot of a kept disk.
+const KEPT_STAGE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time for which an optional health check is repeated.
 const OPTIONAL_HEALTH_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const ALLOW_ALL: GateRules = GateRules { allow_connections: true, allow_secrets: true };
@@ -105,7 +108,7 @@ impl Boot {
 impl Build<'_> {
     /// Returns what identifies the kernel, the agent and the CPU that this build boots with.
     pub(crate) async fn platform(&self) -> Result<String, BuildError> {
-        let files = self.boot_files().await?.1;
+        let files = self.builds.boot_files().await?.1;
         Ok(match self.builds.cpu_model(self.options.cpu_model) {
             ModelChoice::Portable => format!("{files} portable"),
             ModelChoice::PortableV3 => format!("{files} {X86_64_V3}"),
@@ -113,28 +116,10 @@ impl Build<'_> {
         })
     }
 
-    async fn boot_files(&self) -> Result<Arc<(BootFiles, Digest)>, BuildError> {
-        let directory = self.builds.build_settings()?.guests.clone();
-        let known = &self.builds.boot;
-        let stamp = |name: &str| fs::metadata(directory.join(name)).ok().map(|file| (file.len(), file.modified().ok()));
-        let stamp = format!("{:?} {:?}", directory.canonicalize().ok(), boot_files::NAMES.map(stamp));
-        if let Some((_, files)) = known.lock().as_ref().filter(|(of, _)| *of == stamp) {
-            return Ok(Arc::clone(files));
-        }
-        let finding = blocking(move || {
-            let files = BootFiles::find(&directory, None, None)?.unlinked();
-            let digest = Digest::of(&[fs::read(&files.kernel)?, fs::read(&files.initrd)?].concat());
-            Ok(Arc::new((files, digest)))
-        });
-        let files = finding.await?;
-        *known.lock() = Some((stamp, Arc::clone(&files)));
-        Ok(files)
-    }
-
     /// Boots a disk, and saves the sealed machine as an entry.
     pub(crate) async fn boot(&self, slot: Slot, disk: Disk, boot: Boot) -> Result<Layer, BuildError> {
         (self.log)(BuildEvent::Progress("booting".to_owned()));
-        let files = self.boot_files().await?;
+        let files = self.builds.boot_files().await?;
         // Cancels the boot when its build is dropped.
         let cancel = DropGuard::new(Arc::<AtomicBool>::default(), |flag| flag.store(true, Ordering::Relaxed));
         let mut spec = BuildSpec {
@@ -184,7 +169,7 @@ impl Build<'_> {
         boot: Boot,
         settings: Option<&Config>,
     ) -> Result<Layer, BuildError> {
-        let key = ("boot", layer.digest.to_string(), &boot, settings, self.boot_files().await?.1.to_string());
+        let key = ("boot", layer.digest.to_string(), &boot, settings, self.builds.boot_files().await?.1.to_string());
         let is_forced = self.options.no_cache && boot.warm.command.is_some();
         let slot = match self.claim(step, &key, is_forced).await? {
             Claim::Hit(layer) => return Ok(layer),
@@ -296,9 +281,8 @@ impl Build<'_> {
             self.warn(format!("{} has no record of its programs, so nothing runs in it; build it again", template.name));
             Start::default()
         });
-        let server = warm.command.clone().unwrap_or_default();
-        if facts.has_warm_script && !server.starts_with(WARM_SCRIPT) {
-            warm.command = Some(format!("{WARM_SCRIPT} || exit\n{server}"));
+        if facts.has_warm_script {
+            add_warm_script(&mut warm);
         }
         self.reboot(&step, &template, Boot { warm, network, ..boot }, None).await
     }
@@ -320,6 +304,55 @@ fn settings_files(config: &Config) -> Vec<(&'static str, String)> {
 }
 
 impl Builds {
+    /// Boots a machine's kept disk with this node's kernel and agent. Returns the sealed machine as an image in memory.
+    ///
+    /// # Errors
+    /// Fails if this node has no guest files, or the disk does not boot.
+    pub async fn boot_kept(&self, kept: KeptDisk, starts_programs: bool) -> Result<ImageId, OperationError> {
+        let files = self.boot_files().await.map_err(|error| {
+            let (code, remedy) = error.code_and_remedy();
+            OperationError::new(code, error.to_string(), remedy)
+        })?;
+
+        let booting = self.local.host().work(move |service| {
+            let spec = BuildSpec {
+                kernel: files.0.kernel.clone(),
+                initrd: files.0.initrd.clone(),
+                root: Root::Kept(Box::new(kept.open(service.images().store(), starts_programs)?)),
+                memory: MemorySize::from_bytes(kept.record.memory_bytes)?,
+                vcpus: kept.record.vcpus,
+                cpu_model: ModelChoice::Host,
+                disk: None,
+                network: starts_programs && kept.record.is_connected,
+                kernel_arguments: String::new(),
+                warm: WarmUp::default(),
+                rules: ALLOW_ALL,
+                deadline: KEPT_STAGE_TIMEOUT,
+                is_cancelled: Arc::default(),
+            };
+            service.images().build_unnamed(&kept.record.tenant, &spec)
+        });
+        Ok(booting.await?)
+    }
+
+    async fn boot_files(&self) -> Result<Arc<(BootFiles, Digest)>, BuildError> {
+        let directory = self.build_settings()?.guests.clone();
+        let known = &self.boot;
+        let stamp = |name: &str| fs::metadata(directory.join(name)).ok().map(|file| (file.len(), file.modified().ok()));
+        let stamp = format!("{:?} {:?}", directory.canonicalize().ok(), boot_files::NAMES.map(stamp));
+        if let Some((_, files)) = known.lock().as_ref().filter(|(of, _)| *of == stamp) {
+            return Ok(Arc::clone(files));
+        }
+        let finding = blocking(move || {
+            let files = BootFiles::find(&directory, None, None)?.unlinked();
+            let digest = Digest::of(&[fs::read(&files.kernel)?, fs::read(&files.initrd)?].concat());
+            Ok(Arc::new((files, digest)))
+        });
+        let files = finding.await?;
+        *known.lock() = Some((stamp, Arc::clone(&files)));
+        Ok(files)
+    }
+
     /// Returns the CPU model that a build gets on this node.
     fn cpu_model(&self, asked: ModelChoice) -> ModelChoice {
         match self.settings.get() {

@@ -25,8 +25,6 @@ use crate::boot::ALLOW_ALL;
 use crate::cache::{Layer, Slot};
 use crate::{Build, BuildError, Builds, uncancelled};
 
-/// The script with which the presets `sandbox` and `code-interpreter` warm up.
-pub(crate) const WARM_SCRIPT: &str = "/usr/lib/farfork/warm";
 /// The directories for users' files that may be in a guest's memory.
 const MEMORY_DIRECTORIES: [&str; 2] = ["/tmp", "/dev/shm"];
 /// Maximum size of a file that is read from a guest, in bytes.
@@ -148,7 +146,7 @@ impl Build<'_> {
             disk_bytes: machine.disk_bytes,
             image: record.filter(|record| record.format == rootfs::helper::IMAGE_FORMAT),
             start: start::decode(&start),
-            has_warm_script: !machine.read_file(WARM_SCRIPT).await?.is_empty(),
+            has_warm_script: !machine.read_file(start::WARM_SCRIPT).await?.is_empty(),
             memory_file: if machine.is_from_snapshot() { machine.find_memory_file().await? } else { None },
         });
         machine.end().await;

@@ -152,6 +152,7 @@ impl Storage for ThisNode {
             // The image of a saved machine is not the catalog's until the log lists it. That of a resumed one outlasts its entry.
             let mut entries = service.images().entries()?;
             entries.retain(|entry| !SavedMachine::owns(store, &entry.name) && !ResumedMachine::owns(store, &entry.name));
+            entries.retain(|entry| !names::is_kept_disk(&entry.name.name));
 
             // Neither is that of a standby's save, which becomes a paused machine's in a recovery.
             let is_paused = |name: &FullName| {

@@ -26,9 +26,11 @@ use machines::pause::Pauses;
 use machines::programs::Programs;
 use machines::recoveries::Recoveries;
 use machines::requests::HistoryRequests;
+use machines::restarts::Restarts;
 use machines::rollbacks::Rollbacks;
 use machines::saves::Saves;
 use machines::shutdown::Shutdown;
+use machines::sleeps::Sleeps;
 use machines::survival::{Protector, Standby};
 use membership::LocalNode;
 use node::{Host, Service};
@@ -99,6 +101,8 @@ pub struct Services {
     pub networks: Arc<Networks>,
     pub forks: Arc<Forks>,
     pub pauses: Arc<Pauses>,
+    pub(crate) sleeps: Arc<Sleeps>,
+    pub restarts: Arc<Restarts>,
     pub machines: Arc<Machines>,
     pub attachments: Arc<Attachments>,
     pub moves: Arc<Moves>,
@@ -152,7 +156,7 @@ impl Services {
         let owners = Arc::new(Owners::new(local.clone(), templates.clone()));
         let networks = Networks::new(&local, &owners);
         let standby_saves = StandbySaves::open(&local);
-        let standby = Arc::new(Standby::new(local.clone(), files.clone(), standby_saves.clone()));
+        let standby = Arc::new(Standby::new(local.clone(), files.clone(), volumes.clone(), standby_saves.clone()));
         let protector = Protector::new(&local, &owners, &networks, &standby);
         let locator = Locator::new(&local, &owners, &protector);
         let programs = Arc::new(Programs::new(local.clone(), locator.clone()));
@@ -243,6 +247,14 @@ impl Services {
             forks.clone(),
             machines.clone(),
         ));
+        let sleeps = Arc::new(Sleeps::new(local.clone(), locator.clone(), pauses.clone()));
+        let restarts = Arc::new(Restarts::new(local.clone(), volumes.clone(), locator.clone(), forks.clone(), {
+            let builds = Arc::clone(&builds);
+            Box::new(move |kept, starts_programs| {
+                let builds = Arc::clone(&builds);
+                Box::pin(async move { builds.boot_kept(kept, starts_programs).await })
+            })
+        }));
         let jobs = Arc::new(Jobs::new(local.clone(), quotas.clone(), templates.clone()));
         let saves = Arc::new(Saves::new(
             local.clone(),
@@ -299,6 +311,8 @@ impl Services {
             networks,
             forks,
             pauses,
+            sleeps,
+            restarts,
             machines,
             attachments,
             moves,

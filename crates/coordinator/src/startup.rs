@@ -89,8 +89,15 @@ impl Services {
     pub async fn start_standalone(&self) {
         if self.local.member().is_err() {
             self.shutdown.resume_standalone().await;
-            self.protector.start();
+            self.watch_machines();
         }
+    }
+
+    /// Starts the tasks that save this node's machines, reboot them, and put them to sleep.
+    fn watch_machines(&self) {
+        self.protector.start();
+        self.restarts.start();
+        self.sleeps.start();
     }
 
     /// Connects the services to a running member, and starts their background tasks. `wrap` lets a simulation observe the
@@ -136,7 +143,7 @@ impl Services {
         supervise("parents of retained branches", &self.locator, Locator::watch_remote_parents);
         supervise("reports of machines", &self.owners, Owners::report_changes);
         supervise("recoveries", &self.recoveries, Recoveries::run);
-        self.protector.start();
+        self.watch_machines();
         serve();
         let reconciler =
             Reconciler::begin(Arc::clone(member), Arc::clone(host), host.service().cpu(), capacity, Arc::clone(&runner.tasks));

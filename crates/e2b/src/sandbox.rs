@@ -17,7 +17,7 @@ use crate::access::token;
 use crate::{Origin, Refusal};
 
 /// Label that holds a machine's [`Settings`]. Its other labels are the sandbox's metadata.
-pub(crate) const SETTINGS: &str = "farfork.e2b";
+pub(crate) const SETTINGS: &str = api::rules::E2B_LABEL;
 /// Version of E2B's in-sandbox daemon (envd) whose features the gateway provides. SDKs choose their requests by it.
 pub(crate) const ENVD_VERSION: &str = "0.6.4";
 /// Expiry time reported for a machine with an unlimited lifetime: the year 2200.

@@ -542,8 +542,11 @@ impl Checkpoints {
         let (Some(id), Ok(member)) = (names::checkpoint_id(&template.name), self.local.member()) else { return Ok(None) };
         let state = member.read().await?;
         let saved = state.histories.checkpoints.get(&id).and_then(|checkpoint| decode(id, checkpoint));
-        let egress = record_in(&state, id).map(|record| record.egress_lists());
-        let inherited = |saved: Saved| Inheritance { parent: saved.view.machine, state: id, history: saved.history, egress };
+        let record = record_in(&state, id);
+        let egress = record.as_ref().map(Record::egress_lists);
+        let variables = record.and_then(|record| record.variables);
+        let inherited =
+            |saved: Saved| Inheritance { parent: saved.view.machine, state: id, history: saved.history, egress, variables };
         Ok(saved.filter(|saved| saved.tenant == template.tenant).map(|saved| ForkPurpose::Branch(inherited(saved).into())))
     }
 
@@ -587,7 +590,7 @@ impl Checkpoints {
     /// # Errors
     /// Fails if the machine is not found, or without a quorum.
     pub async fn history(&self, caller: &Caller, given: &str) -> Result<HistoryAnswer, OperationError> {
-        let found = self.histories.find_with_history(caller, given).await;
+        let found = self.histories.find_without_waking(caller, given).await;
         let state = match self.local.member() {
             Ok(member) => member.read().await?,
             Err(_) => Default::default(),

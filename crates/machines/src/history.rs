@@ -149,7 +149,22 @@ impl Histories {
     }
 
     /// Finds a caller's running or ended machine on any node. Returns its record, with its history, and the node.
+    /// A machine that is asleep is resumed.
     pub(crate) async fn find_with_history(&self, caller: &Caller, given: &str) -> Result<(Record, NodeId), OperationError> {
+        let id = self.locator.names().resolve(caller, given).await?;
+        self.locator.waker.prepare(caller, &id).await;
+
+        match self.find_without_waking(caller, &id).await {
+            Err(OperationError::Cluster(ClusterError::Paused(paused))) => {
+                self.locator.waker.wake(paused).await?;
+                self.find_without_waking(caller, &id).await
+            }
+            found => found,
+        }
+    }
+
+    /// Like [`Self::find_with_history`], but fails for a machine that is asleep.
+    pub(crate) async fn find_without_waking(&self, caller: &Caller, given: &str) -> Result<(Record, NodeId), OperationError> {
         let (given, tenant) = (self.locator.names().resolve(caller, given).await?, caller.tenant().cloned());
         let Some(node) = self.locator.node_of_machine(caller, &given).await? else {
             let id = self.locator.machine_of(caller, &given)?;

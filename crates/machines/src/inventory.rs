@@ -27,6 +27,7 @@ use types::{ImageId, MachineId, NodeId, Tenant};
 use crate::broadcast::{MovesFrom, broadcast};
 use crate::checkpoints::Checkpoints;
 use crate::error::HistoryError;
+use crate::kept_disks;
 use crate::locator::{Location, Locator};
 use crate::names::template_name;
 use crate::pause::Pauses;
@@ -387,7 +388,28 @@ impl Machines {
         Err(failed(OperationError::new(ErrorCode::Busy, message, "repeat the request")))
     }
 
+    /// Kills running machines of this node, and frees the disks of those that have ended.
     async fn kill_here(&self, caller: &Caller, request: KillRequest) -> Result<KillAnswer, OperationError> {
+        if request.all {
+            return self.kill_running_here(caller, request).await;
+        }
+
+        let (freed, ids) = kept_disks::remove_selected(&self.local, caller, request.ids).await?;
+        let mut answer = KillAnswer { killed: freed, failures: Vec::new() };
+        if answer.killed.is_empty() {
+            return self.kill_running_here(caller, KillRequest { ids, all: false }).await;
+        }
+
+        for given in ids {
+            match self.kill_running_here(caller, KillRequest { ids: vec![given.clone()], all: false }).await {
+                Ok(here) => extend(&mut answer, here),
+                Err(error) => answer.failures.push(error.of(given)),
+            }
+        }
+        Ok(answer)
+    }
+
+    async fn kill_running_here(&self, caller: &Caller, request: KillRequest) -> Result<KillAnswer, OperationError> {
         let tenant = caller.tenant().cloned();
         let killing = self.local.host().run_mutating(move |service| kill_selected(service, &request, tenant.as_ref()));
         let answer = killing.await?;

@@ -19,6 +19,7 @@ pub mod guest;
 pub mod history;
 pub mod inventory;
 pub mod joins;
+mod kept_disks;
 pub mod locator;
 pub mod merges;
 pub mod moves;
@@ -30,12 +31,15 @@ pub mod pause;
 pub mod programs;
 pub mod recoveries;
 pub mod requests;
+pub mod restarts;
 mod resumed;
 pub mod rollbacks;
 pub mod saves;
 pub mod shutdown;
+pub mod sleeps;
 mod standalone;
 pub mod survival;
+pub mod waking;
 
 use std::time::Duration;
 

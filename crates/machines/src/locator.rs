@@ -22,6 +22,7 @@ use membership::peers::{self, Call, MachineRequest, TRANSFER_TIMEOUT};
 use membership::placing::name_of;
 use membership::{ClusterError, LocalNode, Membership, OperationError};
 use node::peers::Stream;
+use node::published::Detour;
 use node::registry::Machine;
 use node::service::Images;
 use node::settings::Record;
@@ -40,6 +41,7 @@ use crate::names::Names;
 use crate::owners::Owners;
 use crate::standalone;
 use crate::survival::Protector;
+use crate::waking::Waker;
 
 /// Timeout for a node to describe or list its machines.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -128,6 +130,8 @@ pub struct Locator {
     lookups: Mutex<HashMap<NodeId, Arc<Lookups>>>,
     connects: Semaphore,
     names: Names,
+    /// Wakes the machines that are asleep.
+    pub waker: Waker,
     pub(crate) owners: Arc<Owners>,
     pub(crate) protector: Arc<Protector>,
 }
@@ -141,6 +145,7 @@ impl Locator {
             lookups: Mutex::default(),
             connects: Semaphore::new(CONCURRENT_REQUESTS_MAX),
             names: Names::new(local.clone(), owners.clone()),
+            waker: Waker::new(local.clone()),
             owners: owners.clone(),
             protector: protector.clone(),
         })
@@ -408,6 +413,50 @@ impl Locator {
             found = self.search_machine(caller, given).await;
         }
         found
+    }
+
+    /// Like [`Self::node_of_machine`], for a request that needs the guest. A machine that is asleep is resumed.
+    ///
+    /// # Errors
+    /// As [`Self::node_of_machine`], or if the resume fails.
+    pub async fn node_of_awake(&self, caller: &Caller, given: &str) -> Result<Option<NodeId>, OperationError> {
+        self.waker.prepare(caller, given).await;
+        match self.node_of_machine(caller, given).await {
+            Err(OperationError::Cluster(ClusterError::Paused(id))) => {
+                Box::pin(self.waker.wake(id)).await?;
+                self.node_of_machine(caller, given).await
+            }
+            found => found,
+        }
+    }
+
+    /// Like [`Self::node_of_awake`], for a request that another node has forwarded here. The machine is not searched for, unless
+    /// it has fallen asleep meanwhile.
+    ///
+    /// # Errors
+    /// As [`Self::node_of_awake`].
+    pub async fn node_after_sleep(&self, caller: &Caller, given: &str) -> Result<Option<NodeId>, OperationError> {
+        self.waker.prepare(caller, given).await;
+        let is_here = self.local.service().machines().id_of(given, caller.tenant()).is_ok();
+
+        if is_here || self.find_paused(caller, given).await?.is_none() {
+            return Ok(None);
+        }
+        Box::pin(self.node_of_awake(caller, given)).await
+    }
+
+    /// Returns the way for connections to the ports of a machine that sleeps or reboots.
+    pub(crate) fn detour(self: &Arc<Self>, id: MachineId) -> Detour {
+        // The registry keeps the ports, and this service keeps the registry.
+        let locator = Arc::downgrade(self);
+        Box::new(move || {
+            let locator = locator.upgrade();
+            Box::pin(async move {
+                let locator = locator.ok_or("the node is stopping")?;
+                let node = locator.node_of_awake(&locator.local.caller(), &id.to_string()).await?;
+                Ok(locator.agent(node.unwrap_or(locator.local.id()), id).await?)
+            })
+        })
     }
 
     /// Returns whether the machine with an ID, or the end of one, has a standby.

@@ -12,6 +12,7 @@ use control::catalog::Kind;
 use control::state::Checkpoint;
 use membership::{LocalNode, OperationError};
 use node::NodeError;
+use node::kept::KeptDisk;
 use parking_lot::Mutex;
 use storage::saved::SavedMachine;
 use tokio::time::Instant;
@@ -130,7 +131,14 @@ impl Names {
 
     fn ended_here(&self, name: &FullName) -> Option<MachineId> {
         let named = self.local.service().machines().named(name);
-        named.iter().filter_map(|machine| Some((machine.exit.as_ref()?.at, machine.forked.id))).max().map(|(_, id)| id)
+        let last = named.iter().filter_map(|machine| Some((machine.exit.as_ref()?.at, machine.forked.id))).max();
+
+        // A restart empties the registry.
+        last.map(|(_, id)| id).or_else(|| {
+            let mut kept = KeptDisk::all(self.local.store());
+            kept.retain(|kept| kept.record.tenant == name.tenant && kept.record.name.as_ref() == Some(&name.name));
+            kept.iter().max_by_key(|kept| kept.ended_unix_ms).map(|kept| kept.record.id)
+        })
     }
 }
 

@@ -147,6 +147,24 @@ impl Pauses {
         Ok(view(&self.local, record, Lifecycle::Paused, copies))
     }
 
+    /// Pauses a machine of this node until its next request, if `is_idle` still holds once nothing else can use it.
+    pub(crate) async fn put_to_sleep(&self, id: MachineId, is_idle: impl Fn(&Machine) -> bool) -> Result<(), OperationError> {
+        let machines = self.local.service().machines();
+        let _slot = self.slots.acquire().await;
+        let guard = self.local.lock_machine(id).await;
+
+        // Requests and connections that begin after these two steps wait for the pause, and the check sees all others.
+        machines.waiting_ports.keep(id, machines.running(id)?.published, self.locator.detour(id));
+        machines.set_asleep_on(&guard, Some(self.local.id()))?;
+
+        let is_idle = machines.running(id).is_ok_and(|machine| is_idle(&machine));
+        let paused = if is_idle { self.pause_here(std::slice::from_ref(&guard), None).await.map(drop) } else { Ok(()) };
+        if machines.set_asleep_on(&guard, None).is_ok() {
+            machines.waiting_ports.close(id);
+        }
+        paused
+    }
+
     /// Pauses a group of this node, and returns the records of its machines.
     pub(crate) async fn pause_group(self: &Arc<Self>, group: Unit) -> Result<Vec<Record>, OperationError> {
         let this = Arc::clone(self);
@@ -419,6 +437,8 @@ impl Pauses {
     }
 
     fn record_removal(&self, record: &Record) {
+        self.local.service().machines().waiting_ports.close(record.id);
+
         let reason = Some(Reason::Killed.code().to_owned());
         self.local.event_log().record(ClusterEvent { reason, ..event("machine.ended", Lifecycle::Ended, record) });
     }
@@ -952,13 +972,17 @@ async fn wait_for_outcome<T>(
 
 /// Returns the time at which a machine that is being paused is to be removed. Only the end of a lifetime sets one.
 fn paused_until(machine: &Machine) -> Option<u64> {
+    if machine.asleep_on.is_some() {
+        return machine.record().ends_unix_ms.filter(|_| machine.terms.at_end.is_kill());
+    }
+
     let seconds: u64 = machine.terms.labels.get(KEEP_PAUSED_LABEL).filter(|_| machine.is_due)?.parse().ok()?;
     Some(node::now_ms().saturating_add(seconds.saturating_mul(1000)))
 }
 
 fn has_expired(paused: &Paused) -> bool {
-    // Only the records that contain the label are parsed.
-    paused.record.expose().contains(KEEP_PAUSED_LABEL) && record_of(paused).is_ok_and(|record| is_past_its_time(&record))
+    // Only the records that contain the field are parsed.
+    paused.record.expose().contains("paused_until_unix_ms") && record_of(paused).is_ok_and(|record| is_past_its_time(&record))
 }
 
 fn is_past_its_time(record: &Record) -> bool {
@@ -982,6 +1006,7 @@ fn check_not_held(record: &Record) -> Result<(), OperationError> {
 
 fn view(local: &LocalNode, record: Record, lifecycle: Lifecycle, copies: Vec<NodeId>) -> PausedMachine {
     let origin_digest = record.history.as_ref().and_then(node::view::origin_digest);
+    let is_asleep = record.is_asleep();
     let Record { id, name, tenant, terms, created_unix_ms, is_held, .. } = record;
     PausedMachine {
         id,
@@ -996,6 +1021,7 @@ fn view(local: &LocalNode, record: Record, lifecycle: Lifecycle, copies: Vec<Nod
         copies,
         origin_digest,
         is_held,
+        is_asleep,
     }
 }
 

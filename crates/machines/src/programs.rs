@@ -181,6 +181,9 @@ impl Programs {
             let request = guest::file_request("0", VARIABLES, FileOperation::Write { attributes: Vec::new() });
             agent.sender.send(&request).await?;
             agent.sender.send_data(&variables).await?;
+
+            // This precedes the reply, so that its save has the variables in both places. A machine that has ended needs none.
+            let _ = self.local.service().remember_variables(id, &variables);
             agent.round_trip(&ToAgent::DataEnd).await.map(drop)
         };
         self.in_time(id, adding, file_code).await

@@ -11,7 +11,7 @@ use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::wire::{ClusterEvent, Event, EventKind, Lifecycle, ResumeRequest};
+use api::wire::{ClusterEvent, Event, EventKind, Lifecycle, ResumeRequest, VolumeMode};
 use control::State;
 use control::command::Command;
 use control::state::{Place, Promotion};
@@ -24,9 +24,10 @@ use parking_lot::Mutex;
 use storage::paused::record_of;
 use storage::saved::{ResumedMachine, SavedMachine};
 use storage::standby::{Kept, Part, Save};
+use storage::volumes::saved_versions;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
-use types::{Backoff, Epoch, MachineId, NodeId};
+use types::{Backoff, Digest, Epoch, FullName, MachineId, NodeId};
 use uuid::Uuid;
 
 use crate::events::event;
@@ -194,11 +195,14 @@ impl Recoveries {
         let mut records = Vec::new();
         let mut promotions = Vec::new();
         for part in &save.parts {
-            let record = Record { paused_with, ..self.recovered(&state, &save, part) };
+            let mut record = Record { paused_with, ..self.recovered(&state, &save, part) };
+            give_up_lost_locks(&state, &mut record);
+
+            let volumes = saved_versions(&record).into_iter().map(|(name, key)| (name.name, key.digest)).collect();
             let text = serde_json::to_string(&record).expect("a machine record serializes to JSON");
             let epoch = state.owned[&record.id].epoch;
 
-            promotions.push(Promotion { machine: record.id, epoch, image: part.image.clone(), record: text.into() });
+            promotions.push(Promotion { machine: record.id, epoch, image: part.image.clone(), record: text.into(), volumes });
             records.push(record);
         }
 
@@ -311,6 +315,22 @@ impl Recoveries {
 
         let saves = Arc::clone(&self.standby.saves);
         Ok(self.local.host().work(move |_| saves.remove_unneeded(&unneeded)).await?)
+    }
+}
+
+/// Turns the writable mounts into copy-on-write ones whose locks a machine has lost since its save, as by a detach that was not
+/// acknowledged. Its image has them that way.
+fn give_up_lost_locks(state: &State, record: &mut Record) {
+    let id = record.id;
+    let is_locked =
+        |name: &str, digest: Digest| FullName::parse(name).is_ok_and(|name| state.volumes.may_recover(&name, id, digest));
+    record.written_versions.retain(|name, digest| is_locked(name, *digest));
+
+    for mount in record.terms.volumes.iter_mut().filter(|mount| mount.is_persistent()) {
+        if !record.written_versions.contains_key(&mount.name) {
+            tracing::warn!(machine = %id, volume = %mount.name, "a recovered machine has a private copy of a volume that it has released");
+            mount.mode = VolumeMode::Cow;
+        }
     }
 }
 

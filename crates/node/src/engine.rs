@@ -234,6 +234,9 @@ pub trait Machines: Send + Sync + 'static {
     /// [`EngineError`] if the machine is unknown or its console cannot be read.
     fn console(&self, machine: MachineId) -> Result<(Vec<u8>, u64), EngineError>;
 
+    /// Returns the root disk of a Linux guest that runs, or has exited and has not been killed yet.
+    fn disk_of(&self, machine: MachineId) -> Option<vm::disk::Disk>;
+
     /// Returns a channel that reports each machine that exits without being killed by the node. The node calls this once.
     fn ended(&self) -> Receiver<(MachineId, Ended)>;
 }

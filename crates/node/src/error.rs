@@ -36,6 +36,8 @@ pub enum NodeError {
     Labels { count: usize, bytes: usize },
     #[error("the machine's lifetime must not be 0 ms")]
     Lifetime,
+    #[error("the idle time must be at least 1 s")]
+    IdleTime,
     #[error("{0}")]
     RateLimit(&'static str),
     #[error("cannot mount volume {given}: {why}")]
@@ -132,7 +134,9 @@ impl NodeError {
             Self::Vcpus { .. } => ErrorCode::BadVcpus,
             Self::Limit => ErrorCode::BadLimit,
             Self::RateLimit(_) | Self::Mount { .. } | Self::NotMounted { .. } | Self::Join { .. } => ErrorCode::BadRequest,
-            Self::Labels { .. } | Self::Lifetime | Self::Egress(_) | Self::Publish { .. } => ErrorCode::BadRequest,
+            Self::Labels { .. } | Self::Lifetime | Self::IdleTime | Self::Egress(_) | Self::Publish { .. } => {
+                ErrorCode::BadRequest
+            }
             Self::VariablesHeld { .. } => ErrorCode::BadRequest,
             Self::NoNat => ErrorCode::NoGuestNetwork,
             Self::ClassIsGiven | Self::NothingNamed | Self::IdsAndAll | Self::RemoteElsewhere => ErrorCode::BadRequest,
@@ -191,6 +195,7 @@ impl NodeError {
             Self::Mount { remedy, .. } | Self::Join { remedy, .. } => remedy,
             Self::NotMounted { .. } => "`farfork show ID` lists the machine's volumes with their paths",
             Self::RateLimit(_) => "omit the limit, or choose one in that range",
+            Self::IdleTime => "choose a longer time, or omit it",
             Self::Lifetime => "omit the lifetime, or stop the machine with `farfork kill`",
             Self::Egress(RulesError::Host(_) | RulesError::Header(_) | RulesError::LargeHeaders) => "see docs/guide/secrets.md",
             Self::Egress(_) => {

@@ -380,6 +380,10 @@ impl Machines for FakeEngine {
         None
     }
 
+    fn disk_of(&self, _machine: MachineId) -> Option<vm::disk::Disk> {
+        None
+    }
+
     fn parks(&self) -> bool {
         false
     }

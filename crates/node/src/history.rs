@@ -74,7 +74,7 @@ fn is_origin(event: &Event) -> bool {
 }
 
 fn marks_state(event: &Event) -> bool {
-    !matches!(event.kind, EventKind::Merge | EventKind::Adopt | EventKind::Move | EventKind::Recover)
+    !matches!(event.kind, EventKind::Merge | EventKind::Adopt | EventKind::Move | EventKind::Recover | EventKind::Reboot)
 }
 
 fn ancestor_of(event: &Event) -> Option<Ancestor> {
@@ -318,7 +318,7 @@ mod tests {
     fn branch(history: &History) -> (History, Option<Ancestor>) {
         let state = Uuid::now_v7();
         (
-            of_branch(id(), &Inheritance { parent: id(), state, history: history.clone(), egress: None }),
+            of_branch(id(), &Inheritance { parent: id(), state, history: history.clone(), egress: None, variables: None }),
             Some(Ancestor::State(state)),
         )
     }

@@ -1,15 +1,18 @@
 //! Published ports: host ports that are forwarded to a machine's ports through its agent. The machine needs no
 //! network.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::str::FromStr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use agent::client::ports;
 use agent::tunnel::Reach;
 use api::wire::PublishedPort;
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::net::{TcpListener, UnixStream};
 use tokio_util::io::InspectWriter;
 use tokio_util::task::AbortOnDropHandle;
@@ -17,9 +20,13 @@ use types::MachineId;
 
 use crate::engine::Engine;
 use crate::error::NodeError;
+use crate::peers::Stream;
+use crate::uses::Uses;
 
 /// Any reason why a connection to a published port has failed. It is only logged.
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+pub type Failure = Box<dyn std::error::Error + Send + Sync>;
+/// Opens a stream to the agent of a machine that may be asleep, or on another node.
+pub type Detour = Box<dyn Fn() -> BoxFuture<'static, Result<Box<dyn Stream>, Failure>> + Send + Sync>;
 
 /// A port to publish, as `[ADDRESS:]HOST_PORT:PORT`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,9 +41,47 @@ pub struct Ports {
 #[derive(Debug)]
 pub struct Published {
     ports: Ports,
-    /// Bytes that the guest has been sent for all ports of its machine.
-    input_bytes: Arc<AtomicU64>,
+    shared: Arc<Shared>,
     _task: AbortOnDropHandle<()>,
+}
+
+/// The state of all ports of one machine.
+#[derive(Default, derive_more::Debug)]
+struct Shared {
+    /// Bytes that the guest has been sent.
+    input_bytes: AtomicU64,
+    uses: Arc<Uses>,
+    #[debug(skip)]
+    detour: OnceLock<Detour>,
+}
+
+/// The ports that stay open while their machines are asleep or reboot. A machine that starts on this node gets its own back.
+#[derive(Debug, Default)]
+pub struct WaitingPorts(Mutex<BTreeMap<MachineId, Arc<[Published]>>>);
+
+impl WaitingPorts {
+    /// Keeps the ports of a machine open. Their connections take the detour from now on.
+    pub fn keep(&self, id: MachineId, ports: Arc<[Published]>, detour: Detour) {
+        if let Some(first) = ports.first() {
+            first.shared.detour.get_or_init(|| detour);
+            self.0.lock().insert(id, ports);
+        }
+    }
+
+    /// Lists the machines that have waiting ports.
+    #[must_use]
+    pub fn machines(&self) -> Vec<MachineId> {
+        self.0.lock().keys().copied().collect()
+    }
+
+    /// Closes the ports of a machine, unless it has them back.
+    pub fn close(&self, id: MachineId) {
+        self.0.lock().remove(&id);
+    }
+
+    pub(crate) fn get(&self, id: MachineId) -> Option<Arc<[Published]>> {
+        self.0.lock().get(&id).cloned()
+    }
 }
 
 impl FromStr for Ports {
@@ -73,21 +118,21 @@ impl Published {
     /// Starts listening on all published ports of a machine. Must be called within a Tokio runtime, unless there are none.
     pub(crate) fn open_all(all: &[Ports], engine: &Arc<dyn Engine>, machine: MachineId) -> Result<Arc<[Self]>, NodeError> {
         let engine = Arc::clone(engine);
-        let input_bytes = Arc::<AtomicU64>::default();
-        let counter = Arc::clone(&input_bytes);
+        let shared = Arc::<Shared>::default();
+        let of_streams = Arc::clone(&shared);
 
-        let guest = ports::Ports::new(Reach::All, move || connect(Arc::clone(&engine), machine, Arc::clone(&counter)));
-        all.iter().map(|ports| Self::open(*ports, &guest, Arc::clone(&input_bytes))).collect()
+        let guest = ports::Ports::new(Reach::All, move || connect(Arc::clone(&engine), machine, Arc::clone(&of_streams)));
+        all.iter().map(|ports| Self::open(*ports, &guest, Arc::clone(&shared))).collect()
     }
 
-    fn open(ports: Ports, guest: &Arc<ports::Ports<Failure>>, input_bytes: Arc<AtomicU64>) -> Result<Self, NodeError> {
+    fn open(ports: Ports, guest: &Arc<ports::Ports<Failure>>, shared: Arc<Shared>) -> Result<Self, NodeError> {
         let failed = |error: io::Error| NodeError::Publish { given: ports.host.to_string(), why: error.to_string() };
         let listener = ports.listen().map_err(failed)?;
         let host = listener.local_addr().map_err(failed)?;
 
         let report = |error: Failure| tracing::debug!(%error, "connection to a published port failed");
         let task = tokio::spawn(Arc::clone(guest).serve(listener, ports.guest, report));
-        Ok(Self { ports: Ports { host, preferred: None, ..ports }, input_bytes, _task: AbortOnDropHandle::new(task) })
+        Ok(Self { ports: Ports { host, preferred: None, ..ports }, shared, _task: AbortOnDropHandle::new(task) })
     }
 
     /// Returns the ports, with the one that the host has chosen.
@@ -98,7 +143,12 @@ impl Published {
 
     /// Returns the bytes that the guest has been sent for all ports of its machine.
     pub(crate) fn input_bytes(&self) -> u64 {
-        self.input_bytes.load(Ordering::Relaxed)
+        self.shared.input_bytes.load(Ordering::Relaxed)
+    }
+
+    /// See [`Uses::completed`]. The result covers all ports of the machine.
+    pub(crate) fn completed_uses(&self) -> Option<u64> {
+        self.shared.uses.completed()
     }
 
     /// Returns the API representation.
@@ -108,16 +158,23 @@ impl Published {
     }
 }
 
-async fn connect(
-    engine: Arc<dyn Engine>,
-    machine: MachineId,
-    input_bytes: Arc<AtomicU64>,
-) -> Result<impl ports::Stream, Failure> {
-    let stream = tokio::task::spawn_blocking(move || engine.connect(machine)).await??;
-    stream.set_nonblocking(true)?;
+async fn connect(engine: Arc<dyn Engine>, machine: MachineId, shared: Arc<Shared>) -> Result<impl ports::Stream, Failure> {
+    // The use comes first. A machine that falls asleep has its detour before the last check of its uses.
+    let in_use = shared.uses.begin();
+    let stream: Box<dyn Stream> = match shared.detour.get() {
+        Some(detour) => detour().await?,
+        None => {
+            let stream = tokio::task::spawn_blocking(move || engine.connect(machine)).await??;
+            stream.set_nonblocking(true)?;
+            Box::new(UnixStream::from_std(stream)?)
+        }
+    };
 
-    let count = move |bytes: &[u8]| _ = input_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-    Ok(InspectWriter::new(UnixStream::from_std(stream)?, count))
+    let count = move |bytes: &[u8]| {
+        let _until_closed = &in_use;
+        shared.input_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+    };
+    Ok(InspectWriter::new(stream, count))
 }
 
 #[cfg(test)]

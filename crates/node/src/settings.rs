@@ -12,7 +12,7 @@ use api::wire::{Console, Egress, History, Inheritance, Lifecycle, NetworkJoin, P
 use parking_lot::Mutex;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use types::volume::{MOUNTS_MAX, PATH_BYTES_MAX};
-use types::{Digest, FullName, MachineId, Name, Secret, Tenant};
+use types::{Digest, FullName, MachineId, Name, NodeId, Secret, Tenant};
 use uuid::Uuid;
 use vm::Class;
 use vm::class::Devices;
@@ -34,6 +34,7 @@ const PUBLISHED_MAX: usize = 16;
 const NETWORKS_MAX: usize = 8;
 const ALIASES_MAX: usize = 16;
 const FORKABLE_MODES: &str = "mount it read-only (NAME:/PATH:ro), or with private changes (NAME:/PATH:cow)";
+const IDLE_MS_MIN: u64 = 1000;
 /// Lifetimes are capped at a century, so that the expiry time is representable as a date.
 const LIFETIME_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 
@@ -80,6 +81,8 @@ pub struct MachineSettings {
     pub must_start_later: bool,
     /// The first lease of a machine that is resumed or moved, and that a standby may take over.
     pub lease: Option<tokio::time::Instant>,
+    /// Whether the image is a new boot of the disk of `was`, so that the child needs a whole identity.
+    pub(crate) is_reboot: bool,
 }
 
 /// A machine's access to the outside.
@@ -185,6 +188,12 @@ pub struct Record {
     /// Whether this is the last save of a machine that has lost its node. It may have run on after that save.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_recovered: bool,
+    /// The node that has paused the machine for being idle. It keeps the machine's ports open.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub asleep_on: Option<NodeId>,
+    /// The variables that its forks have set. Older versions did not record them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub variables: Option<Secret>,
     /// The versions of the volumes that the machine writes to, at its move, pause or checkpoint, by their names in `terms`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub written_versions: BTreeMap<String, Digest>,
@@ -197,6 +206,12 @@ impl Record {
             self.terms.lifetime_ms = lifetime_ms;
             self.ends_unix_ms = None;
         }
+    }
+
+    /// Returns whether a request resumes this paused machine. After its lifetime, only a user does.
+    #[must_use]
+    pub fn is_asleep(&self) -> bool {
+        self.asleep_on.is_some() && self.ends_unix_ms.is_none_or(|ends| ends > crate::now_ms())
     }
 
     /// Returns the machine's allow and deny lists, which may be empty.
@@ -264,6 +279,7 @@ impl MachineSettings {
         check_rate_limits(rate_limits)?;
         check_volumes(&terms.volumes)?;
         check_networks(&terms.networks)?;
+        check_idle(&terms)?;
         let bytes: usize = terms.own_labels().map(|(name, value)| name.len() + value.len()).sum();
         if terms.own_labels().count() > LABELS_MAX
             || bytes > LABEL_BYTES_MAX
@@ -299,6 +315,7 @@ impl MachineSettings {
             is_way_out_borrowed: false,
             must_start_later: false,
             lease: None,
+            is_reboot: false,
         })
     }
 
@@ -354,11 +371,24 @@ impl MachineSettings {
             ports.prefer(*host_port);
         }
 
-        // Only a pause starts a lifetime again.
-        if let Some(ends_unix_ms) = record.ends_unix_ms.filter(|_| record.is_recovered) {
+        // Only a user's pause starts a lifetime again.
+        if let Some(ends_unix_ms) = record.ends_unix_ms.filter(|_| record.is_recovered || record.is_asleep()) {
             settings.lifetime = Some(Duration::from_millis(ends_unix_ms.saturating_sub(crate::now_ms())));
         }
         Ok(Self { ids: vec![record.id], name: record.name.clone(), was: Some(Arc::new(record)), ..settings })
+    }
+
+    /// Returns the settings for a machine whose disk has booted again. It has this much of its lifetime left.
+    ///
+    /// # Errors
+    /// As [`MachineSettings::new`].
+    pub fn for_reboot(record: Record, lifetime: Option<Duration>, volumes: Vec<Volume>) -> Result<Self, NodeError> {
+        let id = record.id;
+        let awaits_variables = record.variables.is_some();
+
+        let mut settings = Self { lifetime, awaits_variables, is_reboot: true, ..Self::for_resume(record)? };
+        settings.set_volumes(volumes, Some(id));
+        Ok(settings)
     }
 
     /// Returns the settings for machine `id`, a copy of a group's member. It has the address and the names of its original.
@@ -495,6 +525,10 @@ pub(crate) fn mount_error(mount: &VolumeMount, why: &'static str, remedy: &'stat
 /// The remedy for a template that cannot mount volumes.
 pub(crate) const REBUILD: &str =
     "use a Linux template that was built with this version of farfork and its guest files (make guest)";
+
+fn check_idle(terms: &Terms) -> Result<(), NodeError> {
+    if terms.idle_ms.is_some_and(|idle_ms| idle_ms < IDLE_MS_MIN) { Err(NodeError::IdleTime) } else { Ok(()) }
+}
 
 fn check_rate_limits(limits: &RateLimits) -> Result<(), NodeError> {
     let is_too_low = |rate: Option<u64>| rate.is_some_and(|rate| rate < 64 << 10);

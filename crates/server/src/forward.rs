@@ -57,7 +57,18 @@ pub(crate) async fn to_machines_node(Shared(app): Shared<App>, mut request: Requ
     let Some(machine) = machine.map(str::to_owned) else { return Ok(next.run(request).await) };
     let caller = request.extensions().get::<Caller>().expect("the connection adds the caller to each request").clone();
 
+    // A machine that is asleep can be described and killed as it is.
+    let path = request.uri().path();
+    let needs_guest = path.strip_prefix("/v1/machines/").is_some_and(|rest| rest.contains('/'));
+    let needs_disk = ["/start", "/disk"].iter().any(|end| path.ends_with(end));
+    let locator = &app.services().locator;
+
     if request.extensions().get::<Forwarded>().is_some() {
+        if needs_guest && let Some(node) = locator.node_after_sleep(&caller, &machine).await? {
+            request.extensions_mut().insert(Lane::Long);
+            return forward(&app, node, &caller, request).await;
+        }
+
         let response = next.run(request).await;
         // A stop saves a machine before it ends it, so this check comes second.
         if response.status() == StatusCode::NOT_FOUND {
@@ -66,7 +77,13 @@ pub(crate) async fn to_machines_node(Shared(app): Shared<App>, mut request: Requ
         return Ok(response);
     }
 
-    let node = match app.services().locator.node_of_machine(&caller, &machine).await {
+    let found = match needs_guest {
+        true => locator.node_of_awake(&caller, &machine).await,
+        false => locator.node_of_machine(&caller, &machine).await,
+    };
+    let node = match found {
+        // A node that has restarted no longer knows the machines that have ended on it.
+        Ok(None) if needs_disk => app.services().restarts.node_of_disk(&caller, &machine),
         // Any node kills a paused machine.
         Err(OperationError::Cluster(ClusterError::Paused(id) | ClusterError::PausedAtStop(id)))
             if request.method() == Method::DELETE =>
@@ -86,7 +103,9 @@ pub(crate) async fn to_machines_node(Shared(app): Shared<App>, mut request: Requ
     match node {
         // These requests may last long, and end with their client.
         Some(node)
-            if ["/exec", "/eval", "/files", "/terminal", "/branch"].iter().any(|end| request.uri().path().ends_with(end)) =>
+            if ["/exec", "/eval", "/files", "/terminal", "/branch", "/start", "/disk"]
+                .iter()
+                .any(|end| request.uri().path().ends_with(end)) =>
         {
             let gone = request.extensions().get::<ClientGone>().cloned().unwrap_or_default();
             request.extensions_mut().insert(Lane::Long);

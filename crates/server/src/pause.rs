@@ -1,4 +1,4 @@
-//! Handlers that save machines to disk: pause, resume and snapshot.
+//! Handlers that save machines to disk, and continue them from there: pause, resume, start and snapshot.
 
 use ::node::NodeError;
 use api::Caller;
@@ -80,6 +80,42 @@ pub(crate) async fn resume_machine(
     request: JsonBody<ResumeRequest>,
 ) -> Result<Json<Resumed>, ApiError> {
     resume(app, caller, given, request).await
+}
+
+/// Boots a machine that has ended from its kept disk, with the same ID
+///
+/// A protected machine that ends unasked, such as by a panic or for lack of memory, keeps its disk on its node for a day.
+#[utoipa::path(
+    post,
+    path = "/v1/machines/{id}/start",
+    tag = "machines",
+    params(("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID")),
+    responses((status = 200, description = "The machine is running", body = Resumed))
+)]
+pub(crate) async fn start(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    PathText(id): PathText,
+) -> Result<Json<Resumed>, ApiError> {
+    Ok(Json(app.services().restarts.start_machine(&caller, &id).await?))
+}
+
+/// Starts a temporary machine with a copy of the kept disk of a machine that has ended
+///
+/// It has no network, volumes or programs, and a lifetime of an hour. Kill it once you have read its files.
+#[utoipa::path(
+    post,
+    path = "/v1/machines/{id}/disk",
+    tag = "machines",
+    params(("id" = String, Path, description = "Name or ID of the machine, or the last 4 or more digits of its ID")),
+    responses((status = 200, description = "The temporary machine", body = Resumed))
+)]
+pub(crate) async fn open_disk(
+    Shared(app): Shared<App>,
+    Extension(caller): Extension<Caller>,
+    PathText(id): PathText,
+) -> Result<Json<Resumed>, ApiError> {
+    Ok(Json(app.services().restarts.open_disk(&caller, &id).await?))
 }
 
 /// Saves a running machine as a template; the machine keeps running

@@ -71,6 +71,8 @@ fn declare_routes() -> Routes {
     routes.public(READ, routes!(pause::list_paused));
     routes.public(SUBMIT, routes!(pause::resume));
     routes.public(SUBMIT, routes!(pause::resume_machine));
+    routes.public(SUBMIT, routes!(pause::start));
+    routes.public(SUBMIT, routes!(pause::open_disk));
     routes.public(READ, routes!(history::show));
     routes.public(SUBMIT, routes!(history::diff));
     routes.public(SUBMIT, routes!(history::merge));

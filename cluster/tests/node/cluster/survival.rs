@@ -6,6 +6,8 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::stage::Cluster;
+use crate::linux::restarts::reboot;
+use crate::linux::sleep::wait_until_asleep;
 use crate::linux::{self, BASE, in_time, sh};
 use crate::real::family;
 use crate::support::{Node, PROGRAM, eventually, http};
@@ -36,6 +38,17 @@ fn real_machine_continues_elsewhere_after_a_crash_and_a_hang() {
     node.json(&["kill", "a"]);
     wait_until_protected(node, "b");
 
+    // Two more machines are lost with it: one writes to a volume and has rebooted, and one is asleep.
+    node.json(&["volume", "create", "home", "--size", "16MiB"]);
+    node.json(&["fork", "base", "--name", "writer", "--volume", "home:/home", "--on", "node-2"]);
+    node.json(&["fork", "base", "--name", "sleeper", "--idle", "1s", "--on", "node-2"]);
+    sh(node, "sleeper", "echo dream > /tmp/note");
+    sh(node, "writer", "echo booted > /home/log");
+    reboot(node, "writer", "reboot");
+    wait_until_protected(node, "writer");
+    sh(node, "writer", "echo flushed >> /home/log; sync; echo cached >> /home/log");
+    wait_until_asleep(node, "sleeper");
+
     // The file in /tmp and the process exist only in memory.
     let process = sh(node, "b", "echo last > /tmp/note; sleep 1000 >/dev/null 2>&1 & echo $!");
     let socket = node.socket.clone();
@@ -52,6 +65,12 @@ fn real_machine_continues_elsewhere_after_a_crash_and_a_hang() {
     assert!(node.cli(&["log", "b"]).out.contains("recover"));
     assert!(node.cli(&["events", "--no-follow", "--type", "machine.recovered"]).out.contains("node node-2 has lost it"));
 
+    assert_eq!(sh(node, "sleeper", "cat /tmp/note"), "dream");
+    sh(node, "writer", "echo recovered >> /home/log");
+    node.json(&["kill", "writer", "sleeper"]);
+    node.json(&["fork", "base", "--name", "reader", "--volume", "home:/home:ro", "--survive", "off"]);
+    assert_eq!(sh(node, "reader", "cat /home/log"), "booted\nflushed\ncached\nrecovered");
+
     // The workers of a node that hangs keep running, so they must stop their guests by themselves.
     cluster.start(2);
     cluster.wait_for_nodes(3, 3);
@@ -61,7 +80,7 @@ fn real_machine_continues_elsewhere_after_a_crash_and_a_hang() {
     wait_until_protected(node, "b");
 
     cluster.signal(2, Signal::STOP);
-    in_time("the machine is taken over", || node.cli(&["events", "--no-follow"]).out.matches("machine.recovered").count() == 2);
+    in_time("the machine is taken over", || node.cli(&["events", "--no-follow"]).out.matches("machine.recovered").count() == 3);
     let ticks = cpu_ticks(cluster.node(2));
     wait_until_running(node, "b");
     assert_eq!(sh(node, "b", "sleep 1; cat /tmp/note"), "moved");

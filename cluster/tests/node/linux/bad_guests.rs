@@ -87,9 +87,9 @@ fn real_misbehaving_guests_do_not_affect_others() {
     let [resets, panics, floods, chatty, sibling] = &children[..] else { unreachable!() };
     let ended = |machine: &str| node.json(&["show", machine])["machine"]["ended"]["reason"].as_str().map(str::to_owned);
 
-    // Reboot one guest, and try to make another panic. The agent is PID 1, so the kernel panics if the agent exits.
-    exec(&node, resets, "reboot -f");
-    in_time("the guest has rebooted", || ended(resets).as_deref() == Some("GUEST_SHUTDOWN"));
+    // Power one guest off, and try to make another panic. The agent is PID 1, so the kernel panics if the agent exits.
+    exec(&node, resets, "poweroff -f");
+    in_time("the guest has ended", || ended(resets).as_deref() == Some("GUEST_SHUTDOWN"));
     sh(&node, panics, "echo 1 > /proc/sys/kernel/panic_on_oops 2>/dev/null; true");
     exec(&node, panics, "echo c > /proc/sysrq-trigger 2>/dev/null || kill -9 1; sleep 1; exit 0");
     let spare = ended(panics);

@@ -372,6 +372,6 @@ fn real_adopted_child_has_the_id_labels_and_ports_of_its_parent() {
     assert_eq!(sh(&node, &only_child(&node.json(&["fork", replaced])), "cat /tmp/index.html"), "parent");
 
     // The worker still has the child's ID.
-    exec(&node, &parent, "reboot -f");
+    exec(&node, &parent, "poweroff -f");
     in_time("the exit is noticed under the new ID", || node.json(&["show", &parent])["machine"]["state"] == "ended");
 }

@@ -60,7 +60,7 @@ fn real_history_follows_a_machine_through_rollbacks_nodes_and_restarts() {
     });
     assert_ne!(randoms[0], randoms[1]);
     assert!(second.cli(&["log", &id]).out.contains("second (left behind)"));
-    exec(first, &id, "reboot -f");
+    exec(first, &id, "poweroff -f");
     in_time("the machine has ended", || first.machines().is_empty());
     second.json(&["rollback", &id, &two]);
     assert_eq!(sh(second, &id, state), format!("two\ntwo\n{hostname}"));
@@ -70,7 +70,7 @@ fn real_history_follows_a_machine_through_rollbacks_nodes_and_restarts() {
     let crashed = branch(first, &id);
     sh(first, &crashed, "touch /before-crash");
     let last = checkpoint(first, &crashed, "last");
-    exec(first, &crashed, "reboot -f");
+    exec(first, &crashed, "poweroff -f");
     in_time("the child has ended", || first.machines().len() == 1);
     first.json(&["rollback", &crashed]);
     assert_eq!(changes(&second.json(&["diff", &crashed])), ["added /before-crash"]);

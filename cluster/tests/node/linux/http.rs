@@ -108,7 +108,7 @@ fn real_programs_files_and_terminals_work_over_plain_http() {
 
     check_links(node, &id);
 
-    let ended = lines(&run(json!({ "command": ["sh", "-c", "sleep 1; reboot -f; sleep 1000"], "stream": true })));
+    let ended = lines(&run(json!({ "command": ["sh", "-c", "sleep 1; poweroff -f; sleep 1000"], "stream": true })));
     assert_eq!(ended[0]["error"]["code"], "ENDED", "{ended:?}");
     in_time("the machine has ended", || node.machines().is_empty());
     run(json!({ "command": ["true"] })).refused(409, "ENDED");

@@ -233,7 +233,8 @@ fn real_data_directory_and_exports_of_the_fourth_release_run() {
     let node = FOURTH.start(&network, FOURTH.unpack(), &[]);
 
     // The node has not registered yet.
-    assert_eq!(node.http("GET", "/v1/machines/work", b"").json()["error"]["code"], "PAUSED");
+    let shown = node.http("GET", "/v1/machines/work", b"").json();
+    assert!(shown["error"]["message"].as_str().unwrap().contains("is paused"), "{shown}");
 
     in_time("the node serves its templates", || node.cli(&["explain", "box"]).code == Some(0));
     assert_fourth_release_runs(&node);

@@ -197,12 +197,14 @@ pub(crate) fn has_process_group(pid: i32) -> bool {
 /// The pipe to which [`on_signal`] writes.
 static SIGNAL_PIPE: AtomicI32 = AtomicI32::new(-1);
 
-extern "C" fn on_signal(_: libc::c_int) {
-    // SAFETY: `write` is async-signal-safe, and reads one byte of a constant. `notify_on_signals` never closes the pipe.
-    unsafe { libc::write(SIGNAL_PIPE.load(Ordering::Relaxed), b"!".as_ptr().cast(), 1) };
+extern "C" fn on_signal(signal: libc::c_int) {
+    let number = signal.to_le_bytes();
+
+    // SAFETY: `write` is async-signal-safe, and reads the first byte of `number`. `notify_on_signals` never closes the pipe.
+    unsafe { libc::write(SIGNAL_PIPE.load(Ordering::Relaxed), number.as_ptr().cast(), 1) };
 }
 
-/// Writes a byte to `pipe` whenever one of these signals arrives. Programs would inherit a signal mask, but not a handler.
+/// Writes the number of each of these signals to `pipe` when it arrives. Programs would inherit a signal mask, but not a handler.
 pub(crate) fn notify_on_signals(signals: &[libc::c_int], pipe: OwnedFd) -> io::Result<()> {
     SIGNAL_PIPE.store(pipe.into_raw_fd(), Ordering::Relaxed);
     let handler = on_signal as *const () as libc::sighandler_t;

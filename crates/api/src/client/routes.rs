@@ -119,6 +119,22 @@ impl Client {
         self.get(&path(&["paused"])).await
     }
 
+    /// Boots a machine that has ended from its kept disk.
+    ///
+    /// # Errors
+    /// Fails if the machine has no kept disk, or that does not boot.
+    pub async fn start(&self, id: &str) -> Result<Parsed<Resumed>, ClientError> {
+        self.post(&path(&["machines", id, "start"]), &serde_json::json!({})).await
+    }
+
+    /// Starts a temporary machine with a copy of the disk that a machine has left at its end.
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub async fn open_disk(&self, id: &str) -> Result<Parsed<Resumed>, ClientError> {
+        self.post(&path(&["machines", id, "disk"]), &serde_json::json!({})).await
+    }
+
     /// Resumes a paused machine.
     ///
     /// # Errors

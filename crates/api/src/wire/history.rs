@@ -51,7 +51,7 @@ pub struct GroupPart {
     pub networks: Vec<String>,
 }
 
-/// Kind of an event: `fork`, `branch`, `checkpoint`, `rollback`, `merge`, `adopt`, `move` or `recover`.
+/// Kind of an event: `fork`, `branch`, `checkpoint`, `rollback`, `merge`, `adopt`, `move`, `recover` or `reboot`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema, strum::IntoStaticStr)]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
@@ -72,6 +72,8 @@ pub enum EventKind {
     Move,
     /// The machine returned to its last save, after the loss of its node.
     Recover,
+    /// The machine booted from its disk.
+    Reboot,
 }
 
 /// Outbound traffic of one machine with one destination. No rollback can take it back.
@@ -124,6 +126,9 @@ pub struct Inheritance {
     /// The parent's allow and deny lists. They replace those in its image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress: Option<super::Egress>,
+    /// The parent's variables. Its image has them too, but only in memory, which a reboot loses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub variables: Option<types::Secret>,
 }
 
 /// The part of a fork request that only the nodes of a cluster may set.

@@ -43,6 +43,11 @@ pub struct Terms {
     /// branch inherits the value.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub survive: Option<bool>,
+    /// Time without requests, traffic or CPU use after which a Linux guest is paused, in milliseconds. A request or a connection to
+    /// one of its ports resumes it. Never by default; a branch inherits the value. Members of private networks stay awake.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 1000)]
+    pub idle_ms: Option<u64>,
 }
 
 /// Limits on how fast a machine may use its host. A machine that reaches one is slowed down.
@@ -190,6 +195,20 @@ pub struct PausedMachine {
     /// Whether the machine comes from a backup, and cannot be resumed before `farfork restore --take-over`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_held: bool,
+    /// Whether the machine was paused because it was idle. A request or a connection to one of its ports resumes it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_asleep: bool,
+}
+
+impl PausedMachine {
+    /// Returns the machine's state for tables.
+    #[must_use]
+    pub fn state(&self) -> &'static str {
+        match self.lifecycle.unwrap_or(Lifecycle::Paused) {
+            Lifecycle::Paused if self.is_asleep => "asleep",
+            lifecycle => lifecycle.as_str(),
+        }
+    }
 }
 
 /// List of paused machines.
@@ -210,7 +229,7 @@ pub struct ResumeRequest {
     pub lifetime_ms: Option<u64>,
 }
 
-/// Machine that was resumed.
+/// Machine that was resumed or started.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Resumed {
     /// ID of the machine.

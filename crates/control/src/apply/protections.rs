@@ -1,11 +1,11 @@
 //! State transitions for the standbys of machines. Only a machine's standby takes it from its owner, and only while it is orphaned.
 
-use types::{Epoch, MachineId, NodeId};
+use types::{Epoch, FullName, MachineId, NodeId};
 
 use super::incarnation::check_incarnation;
-use super::{CommandResult, owned, paused};
+use super::{CommandResult, owned, paused, volumes};
 use crate::command::{CommandResponse, Refusal};
-use crate::state::{Cause, End, PauseStep, Place, Promotion, Protection, State};
+use crate::state::{Cause, End, PauseStep, Place, Promotion, Protection, State, Writer};
 
 /// Gives a machine of `node` a standby, in place of any earlier one.
 pub(super) fn protect(state: &mut State, node: NodeId, standby: NodeId, machine: MachineId, epoch: Epoch) -> CommandResult {
@@ -32,11 +32,15 @@ pub(super) fn unprotect(state: &mut State, node: NodeId, machine: MachineId, epo
 /// Turns an orphaned machine into a paused one, whose only copy is its standby's save.
 pub(super) fn promote(state: &mut State, node: NodeId, incarnation: u64, promotion: &Promotion) -> CommandResult {
     check_incarnation(state, node, incarnation)?;
-    let Promotion { machine, epoch, image, record } = promotion.clone();
+    let Promotion { machine, epoch, image, record, volumes: written } = promotion.clone();
 
     let is_due = state.is_orphaned(machine) && state.standby_of(machine) == Some(node);
     if !is_due || running_place(state, machine, epoch).is_none() {
         return Err(Refusal::OwnerChanged(machine));
+    }
+
+    for (name, digest) in written {
+        volumes::recover(state, FullName { tenant: image.tenant.clone(), name }, digest, Writer { node, machine })?;
     }
 
     owned::set_place(state, machine, Place::On { node, incarnation, is_described: false });
@@ -80,6 +84,7 @@ fn remove(state: &mut State, machine: MachineId) {
             (Cause::Departure, Some(state.time))
         };
         place = Place::Ended(End { node, at: state.time, cause, certain_since });
+        volumes::end_orphaned_locks(state, machine);
     }
 
     state.protections.remove(&machine);

@@ -2,14 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use types::{Digest, MachineId, Name, NodeId, Tenant};
+use types::{Digest, FullName, MachineId, Name, NodeId, Tenant};
 use uuid::Uuid;
 
 use super::CommandResult;
 use crate::catalog::COPIES;
 use crate::command::{CommandResponse, Refusal};
 use crate::state::format::WITH_KEY_REMOVAL;
-use crate::state::{Checkpointed, Handover, HandoverStage, ImageKey, State, Version, Volume, VolumeStep, Volumes, Writer};
+use crate::state::{
+    Checkpointed, Displaced, Handover, HandoverStage, ImageKey, State, Version, Volume, VolumeStep, Volumes, Writer,
+};
 
 /// Maximum number of volumes, whose records every node keeps in memory.
 const VOLUMES_MAX: usize = 10_000;
@@ -26,7 +28,7 @@ pub(super) fn step(state: &mut State, tenant: &Tenant, node: NodeId, step: &Volu
         return Err(Refusal::VolumeChanged);
     }
 
-    let Volumes { named, versions, checkpointed } = &mut state.volumes;
+    let Volumes { named, versions, checkpointed, displaced } = &mut state.volumes;
     let key = |digest: &Digest| ImageKey { tenant: tenant.clone(), digest: *digest };
     let of = |name: &Name| (tenant.clone(), name.clone());
     let unknown = |name: &Name| Refusal::UnknownVolume(name.clone());
@@ -91,9 +93,40 @@ pub(super) fn step(state: &mut State, tenant: &Tenant, node: NodeId, step: &Volu
             let volume = volume.filter(|_| versions.contains_key(&key(digest))).ok_or(Refusal::VolumeChanged)?;
             checkpointed.insert(Checkpointed { volume: volume.id, machine: *machine, version: key(digest) });
         }
+        VolumeStep::Settle { volume, machine } => {
+            displaced.retain(|other| (other.node, other.volume, other.machine) != (node, *volume, *machine));
+        }
     }
     prune(&mut state.volumes);
     Ok(CommandResponse::Done)
+}
+
+/// Returns a volume to its version in the save from which `writer` continues, and gives the lock to that writer's node.
+pub(super) fn recover(state: &mut State, name: FullName, digest: Digest, writer: Writer) -> Result<(), Refusal> {
+    if !state.volumes.may_recover(&name, writer.machine, digest) {
+        return Err(Refusal::VolumeChanged);
+    }
+
+    let FullName { tenant, name } = name;
+    let volume = state.volumes.named.get_mut(&(tenant.clone(), name.clone())).ok_or(Refusal::VolumeChanged)?;
+    let earlier = volume.writer.replace(writer);
+    volume.digest = digest;
+    volume.pending = None;
+
+    // A node that has left the cluster brings its writes back if it joins again.
+    if let Some(Writer { node, machine }) = earlier.filter(|earlier| state.nodes.contains_key(&earlier.node)) {
+        let displaced = Displaced { node, machine, volume: volume.id, name, version: ImageKey { tenant, digest } };
+        state.volumes.displaced.insert(displaced);
+    }
+    prune(&mut state.volumes);
+    Ok(())
+}
+
+/// Ends the locks that a machine has kept for its standby on nodes that have left the cluster.
+pub(super) fn end_orphaned_locks(state: &mut State, machine: MachineId) {
+    for volume in state.volumes.named.values_mut() {
+        volume.writer.take_if(|writer| writer.machine == machine && !state.nodes.contains_key(&writer.node));
+    }
 }
 
 /// Returns whether `node` is resuming a machine, or is about to start one that moves to it.
@@ -147,17 +180,22 @@ pub(super) fn check_copies(state: &State, node: NodeId) -> Result<(), Refusal> {
     if is_needed { Err(Refusal::HasVolume { node, name }) } else { Ok(()) }
 }
 
-/// Passes what a node has to the ID under which it continues. Without a successor the locks of its running machines end, and a
-/// volume whose current version only that node had returns to its fallback.
+/// Passes what a node has to the ID under which it continues. Without a successor the locks of its running machines end, unless
+/// they have a standby, and a volume whose current version only that node had returns to its fallback.
 pub(super) fn hand_over(state: &mut State, old: NodeId, successor: Option<NodeId>) {
     let mut kept_locks = BTreeSet::new();
     for ((tenant, _), volume) in &state.volumes.named {
-        if successor.is_none() && outlasts_its_node(state, tenant, volume) {
+        let awaits_standby = volume.writer.is_some_and(|writer| state.is_orphaned(writer.machine));
+        if successor.is_none() && (awaits_standby || outlasts_its_node(state, tenant, volume)) {
             kept_locks.insert(volume.id);
         }
     }
 
-    let Volumes { named, versions, .. } = &mut state.volumes;
+    let Volumes { named, versions, displaced, .. } = &mut state.volumes;
+    for entry in Vec::from_iter(displaced.extract_if(.., |entry| entry.node == old)) {
+        displaced.extend(successor.map(|node| Displaced { node, ..entry }));
+    }
+
     for nodes in versions.values_mut().flat_map(|version| [&mut version.copies, &mut version.users]) {
         if nodes.remove(&old) {
             nodes.extend(successor);
@@ -175,7 +213,7 @@ pub(super) fn hand_over(state: &mut State, old: NodeId, successor: Option<NodeId
 }
 
 /// Advances each fallback to the newest version with enough copies, and drops the versions that nothing refers to.
-fn prune(Volumes { named, versions, checkpointed }: &mut Volumes) {
+fn prune(Volumes { named, versions, checkpointed, .. }: &mut Volumes) {
     let mut needed = BTreeSet::new();
     for ((tenant, _), volume) in named {
         let key = |digest: Digest| ImageKey { tenant: tenant.clone(), digest };

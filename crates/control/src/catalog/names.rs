@@ -150,6 +150,18 @@ pub fn volume_writer(tenant: &Tenant, volume: Uuid, machine: MachineId) -> FullN
     full(tenant, &format!("{VOLUME}{}", &suffix[suffix.len() - VOLUME_SUFFIX_LEN..]))
 }
 
+/// Returns the name of the disk that a machine has left at its end. It has the format of a volume.
+#[must_use]
+pub fn kept_disk(tenant: &Tenant, machine: MachineId) -> FullName {
+    volume_writer(tenant, Uuid::nil(), machine)
+}
+
+/// Returns whether a name is from [`kept_disk`].
+#[must_use]
+pub fn is_kept_disk(name: &Name) -> bool {
+    is_volume_writer(name, Uuid::nil())
+}
+
 /// Returns whether a name is from [`volume_writer`] for this volume.
 #[must_use]
 pub fn is_volume_writer(name: &Name, volume: Uuid) -> bool {

@@ -347,7 +347,10 @@ impl<'a> ListedFiles<'a> {
     fn of(state: &'a State) -> Self {
         let volumes = state.volumes.named.iter();
         let writers = volumes.filter_map(|((tenant, _), of)| Some(names::volume_writer(tenant, of.id, of.writer?.machine)));
-        Self { state, of_volumes: state.volumes.versions.keys().map(names::volume_version).chain(writers).collect() }
+        let displaced =
+            state.volumes.displaced.iter().map(|of| names::volume_writer(&of.version.tenant, of.volume, of.machine));
+        let versions = state.volumes.versions.keys().map(names::volume_version);
+        Self { state, of_volumes: versions.chain(writers).chain(displaced).collect() }
     }
 
     fn template(&self, name: &FullName) -> Option<Digest> {

@@ -79,7 +79,7 @@ impl Serialize for State {
             records,
             added,
             &self.owned,
-            &self.protections,
+            (&self.protections, &volumes.displaced),
         )
             .serialize(to)
     }
@@ -132,7 +132,9 @@ impl<'de> Visitor<'de> for Parts {
             state.owned = parts.next_element()?.ok_or_else(|| Error::invalid_length(11, &self))?;
         }
         if format >= WITH_STANDBYS {
-            state.protections = parts.next_element()?.ok_or_else(|| Error::invalid_length(12, &self))?;
+            let (protections, displaced) = parts.next_element()?.ok_or_else(|| Error::invalid_length(12, &self))?;
+            state.protections = protections;
+            state.volumes.displaced = displaced;
         }
         Ok(state)
     }

@@ -43,7 +43,7 @@ pub use table::Table;
 pub use tasks::{Counts, Outcome, Output, Task, Tasks};
 pub use tenant::{Quota, Secrets, StoredSecret, TenantStep, Tenants};
 pub use user::{Level, Rights, User};
-pub use volume::{Checkpointed, Version, Volume, VolumeStep, Volumes, Writer};
+pub use volume::{Checkpointed, Displaced, Version, Volume, VolumeStep, Volumes, Writer};
 
 /// The replicated state of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,7 +1,7 @@
 //! The standbys of machines. docs/design/survival.md has the rules and the reasons why they are safe.
 
 use serde::{Deserialize, Serialize};
-use types::{Epoch, MachineId, NodeId, Secret};
+use types::{Digest, Epoch, MachineId, Name, NodeId, Secret};
 
 use super::table::Table;
 use super::{ImageKey, Life, Place, State};
@@ -29,6 +29,8 @@ pub struct Promotion {
     pub image: ImageKey,
     /// The machine's other state, encoded like that of a paused machine.
     pub record: Secret,
+    /// The volumes that the machine writes to, each with its version in the save.
+    pub volumes: Vec<(Name, Digest)>,
 }
 
 impl State {

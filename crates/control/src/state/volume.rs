@@ -24,6 +24,24 @@ pub struct Volumes {
     /// The versions that a rollback may return a volume to. Log format 7 encodes them after the other parts of the state.
     #[serde(skip)]
     pub checkpointed: BTreeSet<Checkpointed>,
+    /// The writers whose nodes may have flushes that a recovery has undone. Log format 10 encodes them after the other parts.
+    #[serde(skip)]
+    pub displaced: BTreeSet<Displaced>,
+}
+
+/// A node that has lost a volume's lock to the standby of its writer. It keeps its file until it has looked for later flushes.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Displaced {
+    /// The node.
+    pub node: NodeId,
+    /// The writer.
+    pub machine: MachineId,
+    /// The ID of the volume.
+    pub volume: Uuid,
+    /// The name of the volume.
+    pub name: Name,
+    /// The version to which the volume has returned.
+    pub version: ImageKey,
 }
 
 /// The version of a volume at a checkpoint of its writer. It is listed until another machine locks the volume.
@@ -103,6 +121,8 @@ pub enum VolumeStep {
     Keep { name: Name, digest: Digest, data_bytes: u64 },
     /// The writer has a checkpoint at this version. Log format 7.
     Checkpoint { name: Name, machine: MachineId, digest: Digest },
+    /// The node has kept whatever a [displaced](Displaced) writer has flushed after its last save. Log format 10.
+    Settle { volume: Uuid, machine: MachineId },
 }
 
 impl Volumes {
@@ -119,6 +139,13 @@ impl Volumes {
         self.get(name).is_some_and(|volume| {
             volume.digest == digest || self.checkpointed.contains(&Checkpointed { volume: volume.id, machine, version })
         })
+    }
+
+    /// Whether a volume can return to the version in a save of `machine`, which must still have its lock.
+    #[must_use]
+    pub fn may_recover(&self, name: &FullName, machine: MachineId, digest: Digest) -> bool {
+        let writer = self.get(name).and_then(|volume| volume.writer);
+        writer.is_some_and(|writer| writer.machine == machine) && self.version(&name.tenant, digest).is_some()
     }
 
     /// Looks up a version.

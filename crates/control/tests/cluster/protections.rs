@@ -35,7 +35,8 @@ impl Cluster {
     }
 
     fn promote(&mut self, by: u128, epoch: Epoch) -> Result<(), Refusal> {
-        let promotion = Promotion { machine: machine(MACHINE), epoch, image: key(9), record: "{}".to_owned().into() };
+        let promotion =
+            Promotion { machine: machine(MACHINE), epoch, image: key(9), record: "{}".to_owned().into(), volumes: Vec::new() };
         self.run(Command::Promote { node: node(by), incarnation: self.incarnation(by), promotions: vec![promotion] }).map(drop)
     }
 }

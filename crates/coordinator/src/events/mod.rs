@@ -26,7 +26,7 @@ use inbox::{Batch, Inbox, Status};
 const TYPES: &str = "machine.started machine.ended machine.paused machine.resumed machine.moved machine.replaced build.started \
     build.finished build.failed template.created template.removed job.submitted job.finished node.up node.suspect node.lost \
     node.cordoned node.draining node.removed events.missed machine.unnamed machine.superseded volume.recovered \
-    machine.recovered machine.unprotected machine.protected";
+    machine.recovered machine.unprotected machine.protected machine.rebooted";
 
 /// A position in the stream: a time in microseconds, and the end of a node's ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use api::rules::CONTAINER_LABEL;
 use api::rules::{SERVICE_LABEL, TEMPLATE_LABEL};
 use api::wire::{Egress, ForkRequest, ForkSource, RateLimits, Terms};
 use bollard_stubs::models::{ContainerConfig, HealthConfig};
@@ -19,8 +20,6 @@ use crate::images::record::{self as image_record, Image};
 use crate::records::{add, new_id};
 use crate::{guest, images, networks, times, volumes};
 
-/// Label of a machine with the ID of its container.
-const CONTAINER_LABEL: &str = "docker.container";
 /// Lifetime of a machine until its record exists, so that a socket that is killed in between leaves nothing behind.
 const UNRECORDED_LIFETIME_MS: u64 = 120_000;
 /// Time for which a fork waits if the cluster is full or a quota is reached.

@@ -6,6 +6,7 @@ use api::wire::{ForkRequest, RateLimits};
 pub(crate) fn inherit(request: &mut ForkRequest, parent: &node::registry::Machine) {
     request.limit_bytes = request.limit_bytes.or(parent.limit_bytes);
     request.terms.survive = request.terms.survive.or(parent.terms.survive);
+    request.terms.idle_ms = request.terms.idle_ms.or(parent.terms.idle_ms);
     if let Some(template) = parent.terms.template() {
         request.terms.labels.insert(api::rules::TEMPLATE_LABEL.to_owned(), template);
     }

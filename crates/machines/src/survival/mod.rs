@@ -33,6 +33,7 @@ use membership::{LocalNode, OperationError};
 use node::peers::Stream;
 use node::registry::Machine;
 use node::settings::Record;
+use node::uses::Use;
 use parking_lot::Mutex;
 use storage::saved::SavedMachine;
 use tokio::sync::Semaphore;
@@ -44,6 +45,7 @@ use self::leases::{Leases, is_mine};
 use self::policy::{Exemption, exemption_in, exemption_of};
 use self::saver::Saver;
 pub use self::standby::{Standby, StandbyRequest};
+pub(crate) use self::tracked::BUSY_SHARE;
 use self::tracked::Tracked;
 use crate::batch;
 use crate::events::event;
@@ -156,7 +158,17 @@ impl Protector {
     /// Returns a connection to a machine's agent on which each reply that acknowledges a change waits for a save.
     #[must_use]
     pub fn holding(self: &Arc<Self>, id: MachineId, stream: Box<dyn Stream>) -> Box<dyn Stream> {
-        Box::new(Held::new(stream, Box::new((Arc::clone(self), id))))
+        let in_use = self.local.service().machines().begin_use(id);
+        Box::new(Held::new(stream, Box::new(Connection { protector: Arc::clone(self), id, _in_use: in_use })))
+    }
+
+    /// Returns whether the disk of a machine that has just ended is kept: whether it was owned, and has not declined survival.
+    pub(crate) fn keeps_disk(&self, machine: &Machine) -> bool {
+        let is_listed = self.local.stale_state().owned.contains_key(&machine.forked.id);
+        match exemption_in(&self.local, &self.local.stale_state(), machine, self.is_default()) {
+            None => true,
+            Some(exemption) => exemption == Exemption::Young && is_listed,
+        }
     }
 
     /// Waits until a machine's present state would survive the loss of this node, if the machine is protected. The caller must
@@ -261,6 +273,12 @@ impl Protector {
                 return self.check_gone_for_good(id).await;
             }
 
+            // The guest has nothing to save until it has booted.
+            if self.local.service().machines().remains.is_rebooting(id) && began.elapsed() < HOLD_TIMEOUT {
+                sleep(RETRY_DELAY).await;
+                continue;
+            }
+
             // The promise starts with the first save, and a reply does not wait long for that.
             let has_standby = self.has_standby(id);
             let deadline = if has_standby { began + HOLD_TIMEOUT } else { since + FIRST_SAVE_TIMEOUT };
@@ -289,6 +307,10 @@ impl Protector {
     /// Lets a change be acknowledged without a save, unless another node may be about to take the machine over.
     async fn release_unsaved(&self, id: MachineId, ticket: u64, cause: Option<String>) -> Result<(), OperationError> {
         let own = self.local.id();
+        if cause.is_some() {
+            self.unprotect_writers(id).await?;
+        }
+
         if let Ok(member) = self.local.member() {
             let standbys = self.leases.standbys(id);
             batch::complete(
@@ -309,6 +331,16 @@ impl Protector {
             self.lapse(id, cause);
         }
         Ok(())
+    }
+
+    /// Takes the standby from a machine whose saves fail, and from its group, if one of them writes to a volume. A recovery would
+    /// return that volume to an old state.
+    async fn unprotect_writers(&self, id: MachineId) -> Result<(), OperationError> {
+        let ids = self.unit_of(&self.local.machine(id)?).unwrap_or_else(|_| vec![id]);
+        let is_saved_writer =
+            |id: &MachineId| self.may_have_save(*id) && self.local.machine(*id).is_ok_and(|machine| machine.writes_to_volume());
+
+        if ids.iter().any(is_saved_writer) { Box::pin(self.saver.unprotect(&ids)).await } else { Ok(()) }
     }
 
     /// Checks that a machine which no longer runs here cannot return to a state before a change.
@@ -333,8 +365,13 @@ impl Protector {
             return if self.has_standby(id) { self.saver.unprotect(&[id]).await } else { Ok(()) };
         };
         for id in &ids {
+            let began = Instant::now();
             let image = self.local.machine(*id)?.image;
-            self.local.until_settled(image).await?;
+            if let Err(error) = self.local.until_settled(image).await {
+                let error = OperationError::from(error);
+                self.record_failure(&ids, &error, began);
+                return Err(error);
+            }
         }
 
         // A reply never waits behind a save that is still queued, and the replies of one machine take only one slot.
@@ -499,8 +536,14 @@ impl Protector {
             tokio::spawn(async move {
                 let _queued = DropGuard::new((), |()| this.with_tracked(id, |tracked| tracked.is_queued = false));
 
-                // A failure is recorded, and the next scan tries again.
-                let _ = Arc::clone(&this).save(id, ticket, Cause::Background).await;
+                let Err(error) = Arc::clone(&this).save(id, ticket, Cause::Background).await else { return };
+                tracing::debug!(machine = %id, %error, "a save in the background has failed; the next scan tries again");
+
+                if this.with_tracked(id, |tracked| tracked.lapse.is_some())
+                    && let Err(error) = this.unprotect_writers(id).await
+                {
+                    tracing::debug!(machine = %id, %error, "cannot remove the outdated save of a volume's writer; will retry");
+                }
             });
         }
     }
@@ -578,16 +621,24 @@ impl Protector {
     }
 }
 
-impl Subject for (Arc<Protector>, MachineId) {
+/// A user's connection to the agent of a machine.
+struct Connection {
+    protector: Arc<Protector>,
+    id: MachineId,
+    /// Keeps the machine awake.
+    _in_use: Option<Use>,
+}
+
+impl Subject for Connection {
     fn mark_changed(&self) {
-        let (protector, id) = self;
-        if let Some(tracked) = protector.tracked.lock().get_mut(id) {
-            tracked.record_change(protector.saver.ticket());
+        if let Some(tracked) = self.protector.tracked.lock().get_mut(&self.id) {
+            tracked.record_change(self.protector.saver.ticket());
         }
     }
 
     fn hold(&self) -> BoxFuture<'static, Result<(), OperationError>> {
-        let (protector, id) = self.clone();
+        let protector = Arc::clone(&self.protector);
+        let id = self.id;
         Box::pin(async move { protector.hold(id).await })
     }
 }

@@ -19,8 +19,6 @@ pub(super) enum Exemption {
     Declined,
     #[display("its node runs with --survive off")]
     Unrequested,
-    #[display("it writes to a volume")]
-    Writer,
     #[display("it has no name, and has run for less than {} s", OWNED_AGE.as_secs())]
     Young,
     #[display("another machine of its group cannot be saved")]
@@ -38,8 +36,6 @@ pub(super) fn exemption_of(machine: &Machine, is_default: bool) -> Option<Exempt
         Some(Exemption::Declined)
     } else if machine.terms.survive.is_none() && !is_default {
         Some(Exemption::Unrequested)
-    } else if machine.writes_to_volume() {
-        Some(Exemption::Writer)
     } else {
         None
     }

@@ -26,6 +26,7 @@ use node::{MachineGuard, NodeError, Service};
 use parking_lot::Mutex;
 use storage::saved::SavedMachine;
 use storage::standby::{Order, Part, Save};
+use storage::volumes::saved_versions;
 use tokio::time::{Instant, sleep, timeout};
 use types::{Digest, Epoch, MachineId, NodeId};
 use uuid::Uuid;
@@ -217,7 +218,11 @@ impl Saver {
         if self.local.member()?.consensus.leader().is_some() {
             return Ok(());
         }
-        Err(OperationError::new(ErrorCode::NoQuorum, "a machine gets a standby only with a quorum", "start the voters"))
+        Err(OperationError::new(
+            ErrorCode::NoQuorum,
+            "a new standby, or a new version of a volume, needs a quorum",
+            "start the voters",
+        ))
     }
 
     /// Returns the epochs of machines that a state has on this node. Outside a cluster they are 0.
@@ -256,6 +261,14 @@ impl Saver {
             Ok((frozen, parts))
         });
         let (frozen, parts) = hashing.await?;
+        for part in parts.iter().filter(|part| !part.record.written_versions.is_empty()) {
+            // The entries of the versions would wait for a quorum, and hold up the reply beyond a lapse.
+            let state = self.local.stale_state();
+            if saved_versions(&part.record).iter().any(|(_, key)| !state.volumes.versions.contains_key(key)) {
+                self.check_has_leader()?;
+            }
+            Box::pin(self.standby.volumes.local_volumes()?.offer_saved(&part.record, standby)).await?;
+        }
 
         let authority = self.local.member().map_or_else(|_| SavedMachine::no_authority(), |member| member.authority_digest());
         let save = Save { authority, node: sender.node, unix_ms, parts };

@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use storage::files::StoredFiles;
 use storage::standby::{Order, Save, StandbySaves};
+use storage::volumes::Volumes;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use types::{MachineId, NodeId};
@@ -73,6 +74,7 @@ pub(super) struct Sender {
 pub struct Standby {
     local: Arc<LocalNode>,
     files: Arc<StoredFiles>,
+    pub(super) volumes: Arc<Volumes>,
     pub(crate) saves: Arc<StandbySaves>,
     /// The time of the last grant to each owner. It is locked while the state is read for a grant or a takeover.
     #[new(default)]
@@ -155,6 +157,9 @@ impl Standby {
     async fn fetch_and_keep(self: &Arc<Self>, sender: Sender, save: Save) -> Result<(), OperationError> {
         let _turn = self.fetches.acquire().await;
         self.check(sender)?;
+        for part in &save.parts {
+            Box::pin(self.volumes.local_volumes()?.copy_saved(&part.record)).await?;
+        }
 
         let holds = self.hold_files(&save).await;
         let source = Vec::from_iter(self.local.stale_state().nodes.get(&sender.node).map(|node| node.facts.address));

@@ -8,7 +8,7 @@ use node::engine::Progress;
 use tokio::time::Instant;
 
 /// A machine counts as working while it uses more than this share of a CPU. The timers of an idle guest use less.
-const BUSY_SHARE: u32 = 50;
+pub(crate) const BUSY_SHARE: u32 = 50;
 /// CPU time is judged over intervals of at least this length.
 const SAMPLE_MIN: Duration = Duration::from_millis(500);
 /// Minimum time between two saves that no reply waits for, and the same as a multiple of the duration of the last.

@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 use super::template::WarmUp;
 
 const FORMAT: u32 = 1;
+/// The script with which the presets `sandbox` and `code-interpreter` warm up.
+pub const WARM_SCRIPT: &str = "/usr/lib/farfork/warm";
 
 /// How a template was started.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -92,6 +94,14 @@ pub fn decode(bytes: &[u8]) -> Option<Start> {
         unstarted: record.unstarted.map(Program::into_exec),
     };
     Some(Start { warm, network: record.network })
+}
+
+/// Makes a warm-up begin with [`WARM_SCRIPT`], whose effect is only in memory.
+pub fn add_warm_script(warm: &mut WarmUp) {
+    let server = warm.command.as_deref().unwrap_or_default();
+    if !server.starts_with(WARM_SCRIPT) {
+        warm.command = Some(format!("{WARM_SCRIPT} || exit\n{server}"));
+    }
 }
 
 #[cfg(test)]

@@ -60,6 +60,18 @@ pub enum Root {
     File(PathBuf),
     /// The disk of a machine on this node, which has ended its programs and synced the disk. The template gets its CPU model.
     Machine(MachineId),
+    /// The disk that a machine has left. The disk itself says which programs are started.
+    Kept(Box<DiskRoot>),
+}
+
+/// A [kept disk](crate::kept) that is about to boot.
+#[derive(Clone, Debug)]
+pub struct DiskRoot {
+    pub(crate) disk: vm::disk::Disk,
+    pub(crate) cpu: vm::class::CpuModel,
+    /// The machine's allow and deny lists.
+    pub(crate) egress: api::wire::Egress,
+    pub(crate) starts_programs: bool,
 }
 
 /// The warm-up steps of a template. Commands run in the guest's `/bin/sh`.
@@ -179,6 +191,31 @@ pub fn record_start(parent: &dyn Parent, start: &start::Start, deadline: Duratio
         if client.capabilities()?.builds { client.write_file(START_FILE, &start::encode(start)) } else { Ok(()) }
     });
     recorded.unwrap_or_else(|error| tracing::warn!(%error, "another size of this template will not start its programs"));
+}
+
+/// Starts what the template of a kept disk has started after its boot, or without `starts_programs` only describes its image. A
+/// program that fails does not fail the boot, so that a user can repair it.
+///
+/// # Errors
+/// [`EngineError`] if the machine exits.
+pub fn start_recorded(parent: &dyn Parent, starts_programs: bool, deadline: Duration) -> Result<(), EngineError> {
+    const STEP: &str = "starting the template's programs";
+
+    let (record, script) = with_agent(parent, STEP, deadline, |client| {
+        Ok((client.read_file(START_FILE)?, client.read_file(start::WARM_SCRIPT)?))
+    })?;
+    let mut warm = start::decode(&record).unwrap_or_default().warm;
+    if !script.is_empty() {
+        start::add_warm_script(&mut warm);
+    }
+    if !starts_programs {
+        warm = WarmUp { of_image: warm.of_image, ..WarmUp::default() };
+    }
+
+    if let Err(error) = warm_up(parent, &warm, deadline) {
+        tracing::warn!(%error, "a machine boots without some programs of its template");
+    }
+    parent.check(STEP)
 }
 
 /// Runs the build's warm-up steps in the guest.

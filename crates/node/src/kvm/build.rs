@@ -27,7 +27,7 @@ use crate::guest::identity::{self, Fork, Ready};
 use crate::guest::start::Start;
 use crate::guest::template::{self, BuildSpec, Parent, Root, Stage};
 use crate::guest::{ended_error, guest_error};
-use api::wire::ModelChoice;
+use api::wire::{Egress, ModelChoice};
 use network::Rules;
 
 /// Maximum number of threads that hash and compress a root file system.
@@ -79,9 +79,13 @@ impl KvmEngine {
         }
 
         progress(Stage::Warm);
-        template::record_start(&watched, &Start { warm: spec.warm.clone(), network: spec.network }, spec.deadline);
-        template::warm_up(&watched, &spec.warm, spec.deadline)?;
-        template::run_empty_command(&watched);
+        if let Root::Kept(kept) = &spec.root {
+            template::start_recorded(&watched, kept.starts_programs, spec.deadline)?;
+        } else {
+            template::record_start(&watched, &Start { warm: spec.warm.clone(), network: spec.network }, spec.deadline);
+            template::warm_up(&watched, &spec.warm, spec.deadline)?;
+            template::run_empty_command(&watched);
+        }
 
         progress(Stage::Gate);
         template::close_gate(&parent, spec.rules, spec.deadline)?;
@@ -90,15 +94,21 @@ impl KvmEngine {
         let image = parent.freeze_with(restrictions).map_err(pool_error)?.image;
         drop(parent);
 
-        progress(Stage::Record);
-        self.record(&image)?;
+        // The image of a kept disk has only one child.
+        if !matches!(spec.root, Root::Kept(_)) {
+            progress(Stage::Record);
+            self.record(&image)?;
+        }
         self.keep(KnownImage::new(image, tenant.clone(), None))
     }
 
     /// Returns the restrictions of the image whose disk is booted again, such as a snapshot that is forked at another size.
     fn inherited_restrictions(&self, root: &Root) -> Result<Vec<u8>, EngineError> {
-        let Root::Machine(id) = root else { return Ok(Vec::new()) };
-        Ok(self.running(*id)?.base.restrictions().to_vec())
+        Ok(match root {
+            Root::File(_) => Vec::new(),
+            Root::Machine(id) => self.running(*id)?.base.restrictions().to_vec(),
+            Root::Kept(kept) => crate::egress::encode(Some(&kept.egress).filter(|lists| **lists != Egress::default())),
+        })
     }
 
     /// Forks a trial child and records which memory it touches (the working set) and which code it runs. This also checks that
@@ -133,7 +143,7 @@ impl KvmEngine {
 
     /// Returns the template's class and its disk, if there is memory for such a machine.
     fn open_root(&self, spec: &BuildSpec, tenant: &Tenant) -> Result<(Class, Disk), EngineError> {
-        let prepare = |bytes: u64, like: Option<Class>| {
+        let prepare = |bytes: u64, like: Option<CpuModel>| {
             let class = self.class_of(spec, bytes, like)?;
             self.check_memory(class, 1)?;
             let size = class.disk().expect("a template has a disk");
@@ -159,15 +169,20 @@ impl KvmEngine {
                 let disk = image.disk().ok_or_else(|| failed("copying the disk", &io::Error::other("there is none")))?;
                 // The overlays of detached volumes have left only zeros after the root disk.
                 let root_size = image.class().disk().unwrap_or(disk.size());
-                let (class, size, importer) = prepare(root_size.bytes(), Some(image.class()))?;
+                let (class, size, importer) = prepare(root_size.bytes(), Some(image.class().cpu()))?;
                 importer.copy(disk).map_err(|error| failed("copying the disk", &io::Error::other(error)))?;
+                Ok((class, Disk::new(size, importer.finish())))
+            }
+            Root::Kept(kept) => {
+                let (class, size, importer) = prepare(kept.disk.size().bytes(), Some(kept.cpu))?;
+                importer.copy(&kept.disk).map_err(|error| failed("copying the disk", &io::Error::other(error)))?;
                 Ok((class, Disk::new(size, importer.finish())))
             }
         }
     }
 
-    /// Returns the class for a root file system of this size. It has the CPU model of `like`, if that is given.
-    fn class_of(&self, spec: &BuildSpec, bytes: u64, like: Option<Class>) -> Result<Class, EngineError> {
+    /// Returns the class for a root file system of this size. It has the CPU model `like`, if that is given.
+    fn class_of(&self, spec: &BuildSpec, bytes: u64, like: Option<CpuModel>) -> Result<Class, EngineError> {
         let unfit = |message: String, remedy: &str| EngineError { kind: ErrorKind::Unfit, message, remedy: remedy.to_owned() };
         let least = bytes.div_ceil(DiskSize::STEP) * DiskSize::STEP;
         let disk = match spec.disk {
@@ -184,7 +199,7 @@ impl KvmEngine {
             Class::with_devices(spec.memory, spec.vcpus, devices).map_err(|error| unfit(error.to_string(), error.remedy()))?;
         let host = self.pool.host();
         let class = match (like, spec.cpu_model) {
-            (Some(like), _) => class.with_cpu(like.cpu()),
+            (Some(like), _) => class.with_cpu(like),
             (None, ModelChoice::Host) => class,
             (None, ModelChoice::Portable) => {
                 class.with_cpu(host.portable().map_err(|error| unfit(error.to_string(), error.remedy()))?)

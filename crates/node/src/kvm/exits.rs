@@ -5,6 +5,7 @@ use std::sync::mpsc::{Receiver, channel};
 
 use types::MachineId;
 
+use super::parkable::Form;
 use super::{KvmEngine, Machine, State};
 use crate::engine::Ended;
 
@@ -14,12 +15,16 @@ pub(super) fn watch(engine: &KvmEngine) -> Receiver<(MachineId, Ended)> {
     let (sender, receiver) = channel();
     let relay = move || {
         for (forked_as, ended) in ends {
+            // The disk may be busy with a request, so the state is not locked while it is taken.
+            let form = form_of(&state.lock(), forked_as);
+            let disk = form.and_then(|form| form.root_disk());
+
             let mut state = state.lock();
             let Some(id) = current_id(&state, forked_as) else { continue };
             let gone = state.machines.get_mut(&id).and_then(|machine| {
                 let Machine::Running(running) = machine else { return None };
                 let console = running.machine.peek().console().unwrap_or_default();
-                Some(std::mem::replace(machine, Machine::Gone { ended: ended.clone(), console }))
+                Some(std::mem::replace(machine, Machine::Gone { ended: ended.clone(), console, disk }))
             });
             drop((state, gone));
             if sender.send((id, ended)).is_err() {
@@ -31,6 +36,13 @@ pub(super) fn watch(engine: &KvmEngine) -> Receiver<(MachineId, Ended)> {
         tracing::error!(%error, "cannot start the exit monitor thread: machine exits will go unnoticed");
     }
     receiver
+}
+
+fn form_of(state: &State, forked_as: MachineId) -> Option<Form> {
+    match state.machines.get(&current_id(state, forked_as)?)? {
+        Machine::Running(running) => Some(running.machine.peek()),
+        Machine::Gone { .. } => None,
+    }
 }
 
 /// Returns the ID of the machine that was forked under this one. `None` if it is gone, and another machine has taken its ID.

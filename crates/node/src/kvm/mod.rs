@@ -32,6 +32,7 @@ use parking_lot::{Mutex, MutexGuard};
 use types::time::microseconds;
 use types::{CpuProfile, ImageId, MachineId, NodeId, PageIndex, Tenant};
 use vm::class::Devices;
+use vm::disk::Disk;
 use vm::image::Image;
 use vm::pool::{Jailed, PageOutCause, PoolError, Settings};
 use vm::probe::{self, Command};
@@ -170,6 +171,7 @@ enum Machine {
     Gone {
         ended: Ended,
         console: (Vec<u8>, u64),
+        disk: Option<Disk>,
     },
 }
 
@@ -304,7 +306,11 @@ impl Machines for KvmEngine {
     }
 
     fn set_lease(&self, machine: MachineId, until: Option<tokio::time::Instant>) -> Result<(), EngineError> {
-        self.running(machine)?.machine.set_lease(until.map(Instant::from)).map_err(pool_error)
+        match self.running(machine) {
+            // A machine that reboots keeps its lease without a worker.
+            Err(EngineError { kind: ErrorKind::Ended(_), .. }) => Ok(()),
+            running => running?.machine.set_lease(until.map(Instant::from)).map_err(pool_error),
+        }
     }
 
     fn progress(&self, machine: MachineId) -> Option<Progress> {
@@ -332,7 +338,7 @@ impl Machines for KvmEngine {
             let (jailed, mut times): (Jailed, ForkTimes) = outcome.map_err(pool_error)?;
             let machine = match jailed.ended() {
                 // The machine exited before it was registered.
-                Some(ended) => Machine::Gone { ended, console: jailed.console().unwrap_or_default() },
+                Some(ended) => Machine::Gone { ended, console: jailed.console().unwrap_or_default(), disk: None },
                 None => {
                     let (tenant, pattern_pages) = (known.tenant.clone(), known.pattern_pages);
                     Machine::Running(Running {
@@ -621,6 +627,13 @@ impl Machines for KvmEngine {
             return Ok(console.clone());
         }
         self.running(machine)?.machine.form().console().map_err(pool_error)
+    }
+
+    fn disk_of(&self, machine: MachineId) -> Option<Disk> {
+        if let Some(Machine::Gone { disk, .. }) = self.lock().machines.get(&machine) {
+            return disk.clone();
+        }
+        self.peek(machine).root_disk()
     }
 
     fn ended(&self) -> Receiver<(MachineId, Ended)> {

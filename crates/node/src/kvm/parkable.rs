@@ -253,6 +253,15 @@ impl Form {
             Self::Unstarted(_) | Self::Killed => Ok((Vec::new(), 0)),
         }
     }
+
+    /// See [`Jailed::root_disk`].
+    pub(super) fn root_disk(&self) -> Option<vm::disk::Disk> {
+        match self {
+            Self::Awake(jailed) => jailed.root_disk(),
+            Self::Parked(parked) => parked.root_disk(),
+            Self::Unstarted(_) | Self::Killed => None,
+        }
+    }
 }
 
 impl Start {

@@ -150,6 +150,11 @@ impl Registry {
         }
     }
 
+    /// Has the end of a machine reported whose entry has returned to the registry.
+    pub(crate) fn report_end(&self, id: MachineId) {
+        self.lock().accounts.announced.insert(id);
+    }
+
     /// Keeps a machine's end from being reported, because it continues elsewhere.
     pub(crate) fn leave_silently(&self, id: MachineId) {
         self.lock().accounts.announced.remove(&id);

@@ -8,13 +8,14 @@ use api::wire::{Console, Egress, History, Inheritance, Lifecycle, Purpose, Terms
 use identity::clock::unix_ms;
 use parking_lot::RwLock;
 use types::time::microseconds;
-use types::{Digest, FullName, ImageId, MachineId, Name, Secret, Tenant};
+use types::{Digest, FullName, ImageId, MachineId, Name, NodeId, Secret, Tenant};
 use uuid::Uuid;
 
 use crate::engine::{Ended, Forked, Guest, ImageFacts};
 use crate::guest::identity::Readiness;
 use crate::published::Published;
 use crate::settings::{Namesake, Record};
+use crate::uses::Uses;
 
 /// A running or ended machine on this node.
 #[derive(Clone, Debug)]
@@ -61,6 +62,12 @@ pub struct Machine {
     pub mounting: Arc<RwLock<()>>,
     /// The secret from which the machine's access tokens are derived.
     pub secret: Secret,
+    /// The variables that its forks have set, as entries that each end with a NUL. A reboot sets them again.
+    pub variables: Option<Arc<Secret>>,
+    /// The requests that have needed the machine.
+    pub uses: Arc<Uses>,
+    /// This node, while it pauses the machine for being idle.
+    pub asleep_on: Option<NodeId>,
     /// The machine's published ports, while it runs.
     pub published: Arc<[Published]>,
     /// Time at which the machine's lifetime expires.
@@ -167,8 +174,17 @@ impl Machine {
             console: None,
             is_held: false,
             is_recovered: false,
+            asleep_on: self.asleep_on,
+            variables: self.variables.as_deref().cloned(),
             written_versions: std::collections::BTreeMap::new(),
         }
+    }
+
+    /// Returns the number of requests and connections to its ports so far, or `None` while one is in progress.
+    #[must_use]
+    pub fn completed_uses(&self) -> Option<u64> {
+        let of_ports = self.published.first().map_or(Some(0), Published::completed_uses);
+        Some(self.uses.completed()? + of_ports?)
     }
 
     /// Returns whether the machine has, or had, a way out into the guest network.

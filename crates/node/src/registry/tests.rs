@@ -52,6 +52,9 @@ fn machine(id: MachineId) -> Machine {
         is_successor: false,
         lease: None,
         is_saved: false,
+        variables: None,
+        uses: Arc::default(),
+        asleep_on: None,
         exit: None,
     }
 }

@@ -138,6 +138,7 @@ impl Machines {
         // A task's machine is announced once its job is known.
         if !spec.settings.purpose.is_task() && !spec.settings.is_inspection() {
             let kind = match spec.from {
+                _ if spec.settings.is_reboot => "machine.rebooted",
                 ForkFrom::Remote { .. } if is_resume => "machine.moved",
                 _ if is_resume => "machine.resumed",
                 _ => "machine.started",
@@ -306,6 +307,9 @@ impl Machines {
             volumes: inherited.chain(opened).map(Into::into).collect(),
             mounting: Arc::default(),
             secret: was.map_or_else(generate_secret, |was| was.secret.clone()),
+            variables: was.map_or(inheritance.and_then(|of| of.variables.clone()), |was| was.variables.clone()).map(Arc::new),
+            uses: Arc::default(),
+            asleep_on: None,
             published: Arc::default(),
             ends: spec.settings.lifetime.map(|lifetime| Instant::now() + lifetime),
             is_due: false,
@@ -357,7 +361,7 @@ impl Machines {
             }
 
             let subject = Subject { id: *id, namesake: settings.original.as_ref().map_or(*id, |original| original.id) };
-            if let Some(was) = &settings.was {
+            if let Some(was) = settings.was.as_ref().filter(|_| !settings.is_reboot) {
                 let resume = if was.is_recovered { identity::recover } else { identity::resume };
                 return Ok(resume(stream, &reconnect, subject, link, fork.since));
             }
@@ -430,13 +434,13 @@ impl Machines {
             self.open_ports(id, ports)
         };
         match opened.map_or_else(open, Ok) {
-            Ok(published) => self.registry.published(id, published),
+            Ok(published) => self.registry.published(id, published).inspect(|()| self.waiting_ports.close(id)),
             Err(error) => self.end_claimed(self.registry.claim(id)?, "its ports could not be published").and(Err(error)),
         }
     }
 
     pub(super) fn open_ports(&self, id: MachineId, ports: &[Ports]) -> Result<Arc<[Published]>, NodeError> {
-        Published::open_all(ports, &self.engine, id)
+        self.waiting_ports.get(id).map_or_else(|| Published::open_all(ports, &self.engine, id), Ok)
     }
 
     /// Verifies each child's memory and identity. A child that fails is killed, so that it is not mistaken for a good one.

@@ -115,7 +115,8 @@ impl Machines {
     pub(super) fn inheritance(&self, parent: MachineId, image: ImageId) -> Option<Arc<Inheritance>> {
         let machine = self.known(parent)?;
         let (history, egress) = (self.history_of(&machine), machine.egress_lists());
-        Some(Arc::new(Inheritance { parent, state: *image.as_uuid(), history, egress }))
+        let variables = machine.variables.as_deref().cloned();
+        Some(Arc::new(Inheritance { parent, state: *image.as_uuid(), history, egress, variables }))
     }
 
     /// Replaces a machine's published ports, unless it has these already.
@@ -255,6 +256,7 @@ impl Service {
             terms.egress.clone_from(&old.terms.egress);
             terms.networks.clone_from(&old.terms.networks);
             terms.survive = old.terms.survive;
+            terms.idle_ms = old.terms.idle_ms;
             machine.private_address = old.private_address;
             machine.is_way_out_borrowed = old.is_way_out_borrowed;
             machine.original.clone_from(&old.original);

@@ -23,7 +23,9 @@ use super::{Outcome, batch_outcome, in_parallel};
 use crate::engine::{Ended, Engine, EngineError, ErrorKind, Freeze, ImageFacts, Residency, Usage};
 use crate::error::NodeError;
 use crate::metrics;
+use crate::published::WaitingPorts;
 use crate::registry::{EXPIRED, Machine, MachineGuard, Registry};
+use crate::remains::{Remains, Stopped, asks_for_reboot, refusal_to_reboot};
 use network::Rules;
 
 /// Interval at which the reaper checks for shutdown and for expired lifetimes.
@@ -31,6 +33,10 @@ const REAPER_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The running and ended machines of this node. The code that forks new machines is in [`children`](super::children).
 pub struct Machines {
+    /// The machines that have stopped unasked, and whose disks are not stored yet.
+    pub remains: Remains,
+    /// The ports of the machines that are asleep or reboot.
+    pub waiting_ports: WaitingPorts,
     pub(super) engine: Arc<dyn Engine>,
     pub(super) registry: Arc<Registry>,
     pub(super) accounts: Mutex<Accounts>,
@@ -79,6 +85,8 @@ impl Machines {
     pub(super) fn start(engine: Arc<dyn Engine>, registry: Arc<Registry>) -> Arc<Self> {
         let exits = engine.ended();
         let machines = Arc::new(Self {
+            remains: Remains::default(),
+            waiting_ports: WaitingPorts::default(),
             engine,
             registry,
             accounts: Mutex::default(),
@@ -370,7 +378,7 @@ impl Machines {
         // Refuse clients until the guest has applied its new identity. A machine without an agent skips this check, because the
         // engine rejects the connection anyway.
         let machine = self.registry.running_machine(id)?;
-        if machine.is_starting() {
+        if machine.is_starting() || self.remains.is_rebooting(id) {
             return Err(NodeError::NotReady { id: id.to_string() });
         }
         if machine.is_suspended() {
@@ -431,10 +439,45 @@ impl Machines {
         }
     }
 
+    /// Handles the exit of a machine's worker. The machine ends, unless its guest has asked for a reboot and may have one.
+    pub(super) fn handle_exit(&self, id: MachineId, mut ended: Ended) {
+        let running = self.running(id).ok().filter(|machine| machine.lifecycle == Lifecycle::Running);
+        if let Some(machine) = running.filter(|machine| self.remains.wants(machine))
+            && asks_for_reboot(&ended, &self.console_of(id))
+        {
+            match refusal_to_reboot(&machine) {
+                Some(refusal) => ended.detail = refusal,
+                None if self.keep_remains(id, &ended, true) => return,
+                None => {}
+            }
+        }
+
+        if self.registry.report_exit(id, &ended) {
+            self.reap_claimed(id, ended);
+        }
+    }
+
+    /// Takes the disk of a machine that has stopped, if it has one that is wanted. Returns whether it has.
+    fn keep_remains(&self, id: MachineId, ended: &Ended, is_reboot: bool) -> bool {
+        let Some(machine) = self.known(id).filter(|machine| self.remains.wants(machine)) else { return false };
+        let Some(disk) = self.engine.disk_of(id) else { return false };
+
+        // The entry of a machine that ends must not keep its ports open.
+        let machine = Machine { published: Arc::default(), ..machine };
+        self.remains.add(Stopped { machine, ended: ended.clone(), is_reboot, disk });
+        true
+    }
+
     /// Cleans up after a machine and records its exit. The caller must hold the machine's claim in the registry.
     pub(super) fn reap_claimed(&self, id: MachineId, ended: Ended) {
         tracing::info!(machine = %id, reason = %ended.reason, detail = ended.detail, "machine ended");
         metrics::ended(ended.reason);
+
+        // This comes first, so that whoever sees the end can wait for the disk.
+        if !self.remains.contains(id) {
+            self.keep_remains(id, &ended, false);
+        }
+
         let (tail, dropped_bytes) = self.console_end(id);
         // Record the exit before the cleanup: callers that no longer find the machine in the engine get the reason from the
         // registry.
@@ -464,11 +507,7 @@ fn reap_all(machines: &Weak<Machines>, exits: &Receiver<(MachineId, Ended)>) {
         }
         machines.end_overdue(Instant::now());
         match message {
-            Ok((id, ended)) => {
-                if machines.registry.report_exit(id, &ended) {
-                    machines.reap_claimed(id, ended);
-                }
-            }
+            Ok((id, ended)) => machines.handle_exit(id, ended),
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,
         }

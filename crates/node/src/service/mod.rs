@@ -14,6 +14,7 @@
 //! | `history` | histories, and one machine taking over the ID of another |
 //! | [`memory`] | the limit on the memory of machines and images |
 //! | [`pause`] | saving machines to disk: pause and snapshot |
+//! | `reboot`, `sleep` | the steps of a reboot; pauses of idle machines |
 //! | `survival` | freezes for the saves of protected machines, and their leases |
 //! | `transition` | a pause, resume, move, rollback or adoption in progress |
 //! | [`volumes`] | mounting volumes in new machines, and flushing them before a pause or a kill |
@@ -41,9 +42,11 @@ pub mod memory;
 mod old_agents;
 mod parallel;
 pub mod pause;
+mod reboot;
 pub mod remote;
 mod replacement;
 mod retention;
+mod sleep;
 mod survival;
 pub mod template;
 mod tenants;

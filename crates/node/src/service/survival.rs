@@ -60,7 +60,7 @@ impl Service {
     /// [`NodeError`] if the machine has ended or cannot be frozen.
     pub fn freeze_for_save(&self, guard: &MachineGuard) -> Result<Frozen, NodeError> {
         let id = guard.id();
-        let record = Record { console: self.machines.console_to_keep(id), ..self.machines.full_record(id)? };
+        let mut record = Record { console: self.machines.console_to_keep(id), ..self.machines.full_record(id)? };
 
         self.machines.registry.change_unlocked(id, |machine| {
             machine.is_saved = true;
@@ -69,6 +69,10 @@ impl Service {
 
         let before = self.machines.progress(id).unwrap_or_default();
         let (facts, _) = self.machines.freeze(id)?;
+        for own in record.terms.volumes.iter().filter(|mount| mount.is_persistent()) {
+            let frozen = facts.volumes.iter().find(|mount| mount.path == own.path);
+            record.written_versions.extend(frozen.map(|mount| (own.name.clone(), mount.digest)));
+        }
 
         // The CPU time of the freeze must not look like work of the guest.
         let cpu = self.engine.progress(id).map_or(before.cpu, |after| after.cpu);

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use api::wire::StageTook;
-use types::FullName;
 use types::time::microseconds;
+use types::{FullName, ImageId, Tenant};
 
 use super::images::{Building, ImageView, Images, log_progress};
 use crate::engine::named::Archive;
@@ -70,6 +70,15 @@ impl Images {
         times.push(took(saving));
         let image = Image { built: Arc::from(times), ..Image::new(facts, Origin::Template, Some(name.clone())) };
         Ok(self.view(self.registry.add_image(image)))
+    }
+
+    /// Builds an image that is only in memory. The caller must remove it.
+    ///
+    /// # Errors
+    /// [`NodeError`] if the build fails.
+    pub fn build_unnamed(&self, tenant: &Tenant, spec: &BuildSpec) -> Result<ImageId, NodeError> {
+        let facts = self.engine.build(spec, tenant, &mut |_| ())?;
+        Ok(self.register_image(facts, Origin::Template, None).facts.id)
     }
 
     /// Lists all templates, saved or being built.

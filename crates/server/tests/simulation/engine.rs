@@ -163,7 +163,7 @@ impl SimulatedEngine {
         self.guests
             .lock()
             .values()
-            .any(|guest| guest.is_running && guest.volume.as_ref().is_some_and(|volume| volume.mount.name == *name))
+            .any(|guest| guest.runs() && guest.volume.as_ref().is_some_and(|volume| volume.mount.name == *name))
     }
 
     fn check_one_place(&self, id: MachineId) {
@@ -222,6 +222,9 @@ impl SimulatedEngine {
         self.check_one_place(id);
 
         let is_recovery = self.is_recovery(id, digest);
+        if is_recovery {
+            self.world.note_recoveries(&self.world.process(self.host).state());
+        }
         self.world.update(id, |machine| {
             if machine.memory != memory && !(is_recovery && machine.earlier[machine.acknowledged..].contains(&memory)) {
                 self.world.violate(format!("machine {id} continues from {memory}, but has last written {}", machine.memory));
@@ -262,9 +265,8 @@ impl Machines for SimulatedEngine {
 
     fn set_running(&self, machine: MachineId, is_to_run: bool) -> Result<(), EngineError> {
         // Another writer may have come while this one was stopped.
-        if let Some(volume) =
-            self.with_guest(machine, |guest| guest.volume.clone().filter(|_| is_to_run && !guest.is_running))?
-        {
+        let restarts = |guest: &SimulatedGuest| is_to_run && !guest.is_running && guest.lease.is_none_or(|until| now() < until);
+        if let Some(volume) = self.with_guest(machine, |guest| guest.volume.clone().filter(|_| restarts(guest)))? {
             self.attach_volume(machine, &volume)?;
         }
         self.with_guest(machine, |guest| guest.is_running = is_to_run)?;
@@ -340,6 +342,7 @@ impl Machines for SimulatedEngine {
         let content = number_in(&*volume.base)?;
         if let Some(flushed) =
             self.world.volumes.lock().insert(name.clone(), Some(content)).flatten().filter(|of| *of != content)
+            && !self.world.is_recovered_version(volume.mount.digest)
         {
             self.world.violate(format!("volume {name} has {content} on host {}, but {flushed} was flushed to it", self.host));
         }
@@ -379,6 +382,10 @@ impl Machines for SimulatedEngine {
         let (sender, receiver) = channel();
         *self.exits.lock() = Some(sender);
         receiver
+    }
+
+    fn disk_of(&self, _machine: MachineId) -> Option<Disk> {
+        None
     }
 
     fn keep_connection(&self, _machine: MachineId, _stream: UnixStream) {}

@@ -319,6 +319,11 @@ mod scripted {
     fn a_group_survives_its_node() {
         assert_passes(Script::LostGroup);
     }
+
+    #[test]
+    fn a_writer_survives_with_its_volume_and_later_flushes_are_kept() {
+        assert_passes(Script::LostWriter);
+    }
 }
 
 /// Searches for a planted bug. `recorded_seed` has found it before, but a change to the nodes can give a seed another course.

@@ -66,6 +66,9 @@ impl Observer {
     }
 
     fn distort(&self, mut state: Arc<State>) -> Arc<State> {
+        if !state.volumes.displaced.is_empty() {
+            self.world.note_recoveries(&state);
+        }
         if self.has(Bug::ForgetsRepairs) {
             let old: Vec<NodeId> = state.replaced.keys().copied().filter(|old| state.current_id(*old) == self.node).collect();
             Arc::make_mut(&mut state).paused.retain(|_, paused| !paused.copies.iter().any(|copy| old.contains(copy)));

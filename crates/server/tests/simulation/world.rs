@@ -116,6 +116,8 @@ pub(crate) struct World {
     pub(crate) machines: Mutex<BTreeMap<MachineId, KnownMachine>>,
     /// The last number that was flushed to each volume. `None` if a destroyed host may have taken it.
     pub(crate) volumes: Mutex<BTreeMap<Name, Option<u64>>>,
+    /// The versions to which takeovers have returned volumes.
+    pub(crate) recovered_versions: Mutex<std::collections::BTreeSet<Digest>>,
     /// The numbers that machines have found in each volume or flushed to it, oldest first.
     pub(crate) volume_contents: Mutex<BTreeMap<Name, Vec<(MachineId, u64)>>>,
     /// The mount in each image that was frozen from a writer.
@@ -193,6 +195,7 @@ impl World {
             agents: Agents::default(),
             machines: Mutex::default(),
             volumes: Mutex::default(),
+            recovered_versions: Mutex::default(),
             volume_contents: Mutex::default(),
             frozen_mounts: Mutex::default(),
             jobs: Mutex::default(),
@@ -243,6 +246,19 @@ impl World {
 
     pub(crate) fn processes(&self) -> Vec<Arc<Process>> {
         self.hosts.lock().iter().filter_map(|host| host.process.clone()).collect()
+    }
+
+    /// Notes the versions to which the takeovers in a state have returned volumes.
+    pub(crate) fn note_recoveries(&self, state: &control::State) {
+        let records = state.paused.values().filter_map(|paused| storage::paused::record_of(paused).ok());
+        let of_paused = records.filter(|record| record.is_recovered).flat_map(|record| record.written_versions.into_values());
+        let of_displaced = state.volumes.displaced.iter().map(|displaced| displaced.version.digest);
+        self.recovered_versions.lock().extend(of_paused.chain(of_displaced));
+    }
+
+    /// Returns whether a takeover has returned a volume to this version, which undoes later flushes.
+    pub(crate) fn is_recovered_version(&self, digest: Digest) -> bool {
+        self.recovered_versions.lock().contains(&digest)
     }
 
     pub(crate) fn host_count(&self) -> usize {

@@ -120,6 +120,7 @@ impl LocalVolumes {
             return Err(changed(name, record.id));
         }
         let content = self.open_copy(name, digest).await?;
+        self.settle_displaced().await?;
 
         let _publishing = self.publishing.lock().await;
         let file = names::volume_writer(&name.tenant, volume.id, record.id);

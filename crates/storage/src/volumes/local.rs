@@ -106,6 +106,9 @@ impl LocalVolumes {
         writes: Writes,
     ) -> Result<Volume, OperationError> {
         self.latest(name, writes).await?;
+        if mount.is_persistent() {
+            self.settle_displaced().await?;
+        }
 
         let mut opened = self.open_one(name, mount, machine).await;
         for _ in 1..OPEN_ATTEMPTS {

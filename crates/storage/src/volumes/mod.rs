@@ -1,5 +1,6 @@
 //! Creating, listing, exporting and removing volumes (docs/design/volumes.md).
 
+mod displaced;
 mod frozen;
 mod handover;
 mod in_use;
@@ -35,6 +36,7 @@ use uuid::Uuid;
 use crate::bucket::BucketTier;
 use crate::files::StoredFiles;
 use crate::import::{Importer, VolumeRecord};
+pub use displaced::saved_versions;
 pub use local::LocalVolumes;
 pub use publish::{PublishRequest, Writes};
 pub use rejoin::recover_writes;

@@ -135,7 +135,8 @@ impl LocalVolumes {
         let Some((machine, file, _)) = own(&*self.member.read().await?) else { return Ok(()) };
         let has_ended = || self.host.service().machines().known(machine).is_some_and(|of| of.exit.is_some());
         let deadline = Instant::now() + CLOSE_TIMEOUT;
-        while (self.is_arriving(machine) || self.is_writing(&file) && has_ended()) && Instant::now() < deadline {
+        let is_closing = || has_ended() && (self.is_writing(&file) || self.may_return(&self.member.consensus.stale(), machine));
+        while (self.is_arriving(machine) || is_closing()) && Instant::now() < deadline {
             tokio::time::sleep(CLOSE_POLL_INTERVAL).await;
         }
         let _publishing = self.publishing.lock().await;
@@ -149,11 +150,15 @@ impl LocalVolumes {
             }
             .into());
         }
-        let Some((_, _, volume)) = own(&*self.member.read().await?).filter(|now| now.1 == file) else { return Ok(()) };
+        let state = self.member.read().await?;
+        let Some((_, _, volume)) = own(&state).filter(|now| now.1 == file) else { return Ok(()) };
         let published = volume.digest;
 
         // This is checked first, so that no flush can follow the last version. A saved machine will write again.
-        let is_last = !self.is_writing(&file) && SavedMachine::find(self.store(), machine).is_none();
+        let is_saved = SavedMachine::find(self.store(), machine).is_some() || self.may_return(&state, machine);
+        let is_last = !self.is_writing(&file) && !is_saved;
+        drop(state);
+
         let own_file = file.clone();
         let hold = self.catalog.hold(Scope::Volumes(name.tenant.clone())).await;
         // The writer's file is about to go, and must not be the only name of the current version.
@@ -190,6 +195,12 @@ impl LocalVolumes {
             self.unlock(name, machine, own_file).await?;
         }
         Ok(())
+    }
+
+    /// Returns whether a standby may continue a machine that no longer runs on this node.
+    fn may_return(&self, state: &State, machine: MachineId) -> bool {
+        let runs = self.host.service().machines().known(machine).is_some_and(|known| known.is_live());
+        !runs && state.protections.contains_key(&machine) && state.node_of(machine) == Some(self.member.node())
     }
 
     async fn unlock(&self, name: &FullName, machine: MachineId, file: FullName) -> Result<(), ClusterError> {
@@ -269,6 +280,10 @@ impl LocalVolumes {
         let mut published: HashMap<FullName, Instant> = HashMap::new();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
+            if let Err(error) = self.settle_displaced().await {
+                tracing::warn!(%error, "cannot keep the writes to a volume that a recovery has undone; will retry");
+            }
+
             self.writers.lock().retain(|_, writer| writer.strong_count() > 0);
             let locked = self.locked(&self.member.consensus.stale());
             published.retain(|file, _| locked.contains_key(file));

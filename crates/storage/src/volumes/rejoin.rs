@@ -164,6 +164,14 @@ async fn continue_volume(volumes: &LocalVolumes, writes: &Writes, ancestor: Dige
     Ok(())
 }
 
+/// Keeps a file with writes to a volume as a new volume, unless it is corrupt.
+pub(super) async fn keep_as_volume(volumes: &LocalVolumes, volume: FullName, file: Entry) -> Result<(), OperationError> {
+    match Writes::new(volume, file) {
+        Some(writes) => create_volume(volumes, &writes).await,
+        None => Ok(()),
+    }
+}
+
 /// Keeps the writes as a new volume.
 async fn create_volume(volumes: &LocalVolumes, writes: &Writes) -> Result<(), OperationError> {
     let name = recovered_name(&writes.volume, writes.version.digest);

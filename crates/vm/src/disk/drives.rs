@@ -194,6 +194,15 @@ impl Drives {
         (disk, layout)
     }
 
+    /// Returns the root disk. It has zeros in place of the overlays.
+    pub(crate) fn root_disk(&self) -> Result<Disk, DiskError> {
+        let mut copy = Drive::new(self.root.disk().clone(), Arc::clone(&self.space));
+        for overlay in self.slots.values().filter_map(Slot::overlay_range) {
+            copy.clear(&overlay)?;
+        }
+        Ok(copy.disk().clone())
+    }
+
     /// Frees the memory that only a busy disk needs.
     pub(super) fn drop_caches(&mut self) {
         self.root.drop_cache();

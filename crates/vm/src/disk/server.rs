@@ -53,6 +53,8 @@ pub(crate) struct Attachment {
     space: Arc<Space>,
     /// The machine and its disk. `None` while the worker is a shell, and after it has exited.
     drives: Mutex<Option<(MachineId, Drives)>>,
+    /// The root disk of a worker that has exited. It is locked before `drives`.
+    remains: Mutex<Remains>,
     cache: Mutex<Weak<Cache>>,
     /// Bytes that the worker has been told to map from the cache.
     mapped_bytes: AtomicU64,
@@ -64,6 +66,13 @@ pub(crate) struct Attachment {
     has_logged_failure: AtomicBool,
     /// Kills the worker.
     kill: Box<dyn Fn(Ended) + Send + Sync>,
+}
+
+/// The disk of a worker stays after its exit, until the handle of its machine is killed.
+#[derive(Default)]
+struct Remains {
+    disk: Option<Disk>,
+    is_unwanted: bool,
 }
 
 /// The numbers of a disk's threads.
@@ -105,6 +114,7 @@ impl Server {
             socket,
             space: Arc::clone(&self.space),
             drives: Mutex::default(),
+            remains: Mutex::default(),
             cache: Mutex::default(),
             mapped_bytes: AtomicU64::new(0),
             write_count: AtomicU64::new(0),
@@ -192,7 +202,13 @@ impl Server {
         self.attached.lock().remove(&attachment.number);
         attachment.marks.lock().is_closed = true;
         attachment.marked.notify_all();
+
+        let mut remains = attachment.remains.lock();
         let drives = attachment.drives.lock().take();
+        if !remains.is_unwanted {
+            remains.disk = drives.as_ref().and_then(|(_, drives)| drives.root_disk().ok());
+        }
+        drop(remains);
         drop(drives);
     }
 }
@@ -255,6 +271,18 @@ impl Attachment {
             None => drives.use_no_cache(),
         }
         *self.drives.lock() = Some((machine, drives));
+    }
+
+    /// Returns the root disk, also after the worker has exited.
+    pub(crate) fn root_disk(&self) -> Option<Disk> {
+        let remains = self.remains.lock();
+        remains.disk.clone().or_else(|| self.drives.lock().as_ref()?.1.root_disk().ok())
+    }
+
+    /// Frees the disk with the worker, or now if that has exited.
+    pub(crate) fn discard(&self) {
+        let earlier = std::mem::replace(&mut *self.remains.lock(), Remains { disk: None, is_unwanted: true });
+        drop(earlier);
     }
 
     /// Returns the disk cache that the machine was given.

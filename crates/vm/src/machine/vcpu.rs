@@ -180,7 +180,7 @@ impl VcpuThread {
         let panic = String::from_utf8_lossy(&printed).lines().rev().find(|line| line.contains(PANIC)).map(str::to_owned);
         match panic {
             Some(line) => self.ended(Reason::GuestPanic, line),
-            // The agent powers off with a reset, which looks the same as a reboot here.
+            // The node finds out from the console whether this is a reboot.
             None => self.ended(Reason::GuestShutdown, "the guest powered off, halted or rebooted".to_owned()),
         }
     }

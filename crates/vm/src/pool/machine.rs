@@ -146,7 +146,16 @@ impl Jailed {
 
     /// Kills the machine. Its process and resources are released asynchronously.
     pub fn kill(&self) {
+        if let Some(attachment) = self.worker.disk.get() {
+            attachment.discard();
+        }
         self.worker.kill();
+    }
+
+    /// Returns the machine's root disk as the guest has written it so far, also after it has stopped by itself.
+    #[must_use]
+    pub fn root_disk(&self) -> Option<Disk> {
+        self.worker.disk.get()?.root_disk()
     }
 
     /// Sends a command to the probe guest on a vCPU and waits for its reply.
@@ -399,6 +408,6 @@ impl Jailed {
 
 impl Drop for Jailed {
     fn drop(&mut self) {
-        self.worker.kill();
+        self.kill();
     }
 }

@@ -48,6 +48,12 @@ pub struct Parked {
 }
 
 impl Parked {
+    /// See [`Jailed::root_disk`].
+    #[must_use]
+    pub fn root_disk(&self) -> Option<crate::disk::Disk> {
+        self.drives.lock().as_ref()?.root_disk().ok()
+    }
+
     /// Returns the memory that the machine takes.
     #[must_use]
     pub fn bytes(&self) -> u64 {

@@ -79,6 +79,7 @@ pub(crate) enum Script {
     BackgroundSaves,
     LostOthers,
     LostGroup,
+    LostWriter,
     OrphanBases,
     ResumedLifetime,
 }
@@ -132,6 +133,7 @@ pub(crate) async fn run(world: Arc<World>, script: Script) -> Outcome {
             Script::BackgroundSaves => survival::save_in_the_background(&world, host).await,
             Script::LostOthers => survival::lose_others(&world).await,
             Script::LostGroup => survival::return_as_a_group(&world, host).await,
+            Script::LostWriter => survival::return_with_the_volume(&world, host).await,
             Script::ResumedLifetime => survival::keep_the_lifetime(&world, host).await,
             Script::OrphanBases => survival::keep_the_base(&world).await,
             Script::Recovery => recovery::lose_the_majority(&world).await,

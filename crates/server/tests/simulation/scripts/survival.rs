@@ -14,7 +14,7 @@ use types::MachineId;
 
 use super::owners::{cut_off, expect};
 use super::stops::branch_with_base;
-use super::{SETTLE, expect_refusal, fork, host_of, write};
+use super::{SETTLE, expect_refusal, fork, host_of, write, writing_to};
 use crate::clients::{DAY_MS, Outcome, admin, text};
 use crate::process::Process;
 use crate::run::{as_administrator, bases_in, is_healthy, reach};
@@ -203,6 +203,44 @@ pub(super) async fn return_as_a_group(world: &Arc<World>, host: usize) -> Outcom
     world.process(host).crash();
     sleep(TAKEOVER).await;
     expect(host_of(world, ids[0])? == host_of(world, ids[1])?, "the group was split")
+}
+
+/// After each loss, the volume is as in the save, and what was flushed after that save is in a new volume.
+pub(super) async fn return_with_the_volume(world: &Arc<World>, host: usize) -> Outcome {
+    let volume = world.process(host).run(|process| async move { process.create_volume().await }).await?;
+    let content = || world.volumes.lock()[&volume];
+    let id = protected(world, host, writing_to(&volume)).await?;
+
+    for (round, loss) in [Loss::Crash, Loss::Restart, Loss::Cut].into_iter().enumerate() {
+        let owner = host_of(world, id)?;
+        acknowledge(world, id).await?;
+        let acknowledged = content();
+        write(world, id).await?;
+
+        match loss {
+            Loss::Cut => cut_off(world, owner, true),
+            Loss::Crash | Loss::Restart => world.process(owner).crash(),
+        }
+        if loss == Loss::Restart {
+            Process::start(world, owner).await;
+        }
+        sleep(TAKEOVER).await;
+
+        let heir = world.process(host_of(world, id)?);
+        expect(content() == acknowledged, "the volume is not as in the last save")?;
+        let is_writer = heir.service.machines().known(id).is_some_and(|machine| machine.writes_to_volume());
+        expect(is_writer, "the machine is no longer the writer")?;
+
+        repair(world, owner).await?;
+        let volumes = &heir.state().volumes;
+        let recovered = volumes.named.keys().filter(|(_, name)| name.as_str().contains(".recovered-")).count();
+        expect(recovered == round + 1 && volumes.displaced.is_empty(), "the flush after the last save is not kept")?;
+    }
+
+    // A kill frees the volume at once, with all writes.
+    write(world, id).await?;
+    world.process(host).run(move |process| async move { process.kill(id).await }).await?;
+    start(world, host, writing_to(&volume)).await.map(drop)
 }
 
 async fn start(world: &World, host: usize, request: Value) -> Result<MachineId, String> {
