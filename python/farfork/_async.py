@@ -34,7 +34,7 @@ class AsyncMachine(BaseMachine[AsyncNode]):
     detach_volumes = awaitable(BaseMachine[AsyncNode]._detach_volumes)
     pause = awaitable(BaseMachine[AsyncNode]._pause)
     resume = awaitable(BaseMachine[AsyncNode]._resume)
-    start = awaitable(BaseMachine[AsyncNode]._start)
+    restart = awaitable(BaseMachine[AsyncNode]._restart)
     snapshot = awaitable(BaseMachine[AsyncNode]._snapshot)
     set_networks = awaitable(BaseMachine[AsyncNode]._set_networks)
     diff = awaitable(BaseMachine[AsyncNode]._diff)

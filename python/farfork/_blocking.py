@@ -37,7 +37,7 @@ class Machine(BaseMachine[Node]):
     detach_volumes = blocking(BaseMachine[Node]._detach_volumes)
     pause = blocking(BaseMachine[Node]._pause)
     resume = blocking(BaseMachine[Node]._resume)
-    start = blocking(BaseMachine[Node]._start)
+    restart = blocking(BaseMachine[Node]._restart)
     snapshot = blocking(BaseMachine[Node]._snapshot)
     set_networks = blocking(BaseMachine[Node]._set_networks)
     diff = blocking(BaseMachine[Node]._diff)

@@ -402,7 +402,7 @@ class BaseMachine(ABC, Generic[N]):
             "node"
         ]
 
-    async def _start(self) -> None:
+    async def _restart(self) -> None:
         """Boots a machine that has ended unasked from its kept disk."""
         self.node = (await self._api.call("POST", f"/v1/machines/{self.id}/start"))["node"]
 

@@ -242,7 +242,7 @@ export class Machine implements AsyncDisposable {
   }
 
   /** Boots a machine that has ended unasked from its kept disk. */
-  async start(): Promise<void> {
+  async restart(): Promise<void> {
     this.node = (await this.#api.call("post", "/v1/machines/{id}/start", { path: this.#path })).node;
   }
 
