@@ -308,7 +308,7 @@ impl Builds {
     ///
     /// # Errors
     /// Fails if this node has no guest files, or the disk does not boot.
-    pub async fn boot_kept(&self, kept: KeptDisk, starts_programs: bool) -> Result<ImageId, OperationError> {
+    pub async fn boot_kept(&self, kept: KeptDisk, starts_programs: bool, is_cancelled: Arc<AtomicBool>) -> Result<ImageId, OperationError> {
         let files = self.boot_files().await.map_err(|error| {
             let (code, remedy) = error.code_and_remedy();
             OperationError::new(code, error.to_string(), remedy)
@@ -328,7 +328,7 @@ impl Builds {
                 warm: WarmUp::default(),
                 rules: ALLOW_ALL,
                 deadline: KEPT_STAGE_TIMEOUT,
-                is_cancelled: Arc::default(),
+                is_cancelled,
             };
             service.images().build_unnamed(&kept.record.tenant, &spec)
         });

@@ -250,9 +250,9 @@ impl Services {
         let sleeps = Arc::new(Sleeps::new(local.clone(), locator.clone(), pauses.clone()));
         let restarts = Arc::new(Restarts::new(local.clone(), volumes.clone(), locator.clone(), forks.clone(), {
             let builds = Arc::clone(&builds);
-            Box::new(move |kept, starts_programs| {
+            Box::new(move |kept, starts_programs, is_cancelled| {
                 let builds = Arc::clone(&builds);
-                Box::pin(async move { builds.boot_kept(kept, starts_programs).await })
+                Box::pin(async move { builds.boot_kept(kept, starts_programs, is_cancelled).await })
             })
         }));
         let jobs = Arc::new(Jobs::new(local.clone(), quotas.clone(), templates.clone()));

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use api::rules::is_machine_name;
 use api::wire::{Egress, Failure, KillAnswer, KillRequest, Listed, Machine, MachineAnswer, MachinesAnswer, MachinesQuery};
 use api::{Caller, ErrorCode};
+use control::state::Paused;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use membership::background::run_to_completion;
@@ -27,10 +28,10 @@ use types::{ImageId, MachineId, NodeId, Tenant};
 use crate::broadcast::{MovesFrom, broadcast};
 use crate::checkpoints::Checkpoints;
 use crate::error::HistoryError;
-use crate::kept_disks;
 use crate::locator::{Location, Locator};
 use crate::names::template_name;
 use crate::pause::Pauses;
+use crate::{kept_disks, standalone};
 
 /// Timeout for other nodes to list their machines.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -187,6 +188,7 @@ impl Machines {
             Some(member) if request.all => self.kill_all_everywhere(member, caller, request).await?,
             Some(member) => self.kill_everywhere(member, caller, request).await?,
             None if self.local.member().is_err() && !request.all => self.kill_standalone(caller, request).await?,
+            None if self.local.member().is_err() => self.kill_all_standalone(caller, request).await?,
             None => self.kill_here(caller, request).await?,
         };
         answer.failures.extend(unresolved.into_iter().map(|(given, error)| error.of(given)));
@@ -218,6 +220,25 @@ impl Machines {
                 Err(error) => answer.failures.push(error.of(given)),
             }
         }
+        Ok(answer)
+    }
+
+    /// Kills the machines that run or are asleep, outside a cluster.
+    async fn kill_all_standalone(&self, caller: &Caller, request: KillRequest) -> Result<KillAnswer, OperationError> {
+        if !request.ids.is_empty() {
+            return Err(NodeError::IdsAndAll.into());
+        }
+
+        // These go first, so that one which wakes meanwhile is found running.
+        let mut answer = KillAnswer { killed: Vec::new(), failures: Vec::new() };
+        for record in standalone::list(&self.local).into_iter().map(|saved| saved.record) {
+            let is_wanted = record.is_asleep() && caller.tenant().is_none_or(|own| *own == record.tenant);
+            if is_wanted && self.pauses.kill_if_paused(record.id).await? {
+                answer.killed.push(record.id);
+            }
+        }
+
+        extend(&mut answer, self.kill_here(caller, request).await?);
         Ok(answer)
     }
 
@@ -267,13 +288,15 @@ impl Machines {
         Ok(answer)
     }
 
-    /// Kills the machines that no node runs, but that are about to return from their saves.
+    /// Kills the machines that no node runs, but that are about to return from their saves, or are asleep.
     async fn kill_returning(&self, member: &Membership, caller: &Caller) -> KillAnswer {
         let state = member.consensus.stale();
-        let is_recovered = |id| state.paused.get(id).is_some_and(|paused| record_of(paused).is_ok_and(|of| of.is_recovered));
+        let resumes_unasked = |paused: &Paused| record_of(paused).is_ok_and(|record| record.is_recovered || record.is_asleep());
+        let paused = state.paused.iter().filter(|(_, paused)| resumes_unasked(paused)).map(|(id, _)| id);
+        let orphans = state.protections.keys().filter(|id| state.is_orphaned(**id));
+
         let is_own = |id| state.owned.get(id).is_some_and(|listed| caller.tenant().is_none_or(|own| *own == listed.tenant));
-        let returning = state.protections.keys().filter(|id| (state.is_orphaned(**id) || is_recovered(*id)) && is_own(*id));
-        let ids = Vec::from_iter(returning.map(MachineId::to_string));
+        let ids = Vec::from_iter(paused.chain(orphans).filter(|id| is_own(*id)).map(MachineId::to_string));
 
         let kills = futures_util::stream::iter(ids).map(async |id| self.kill_elsewhere(member, caller, &id).await);
         let outcomes: Vec<_> = kills.buffer_unordered(LOCATE_CONCURRENCY).collect().await;
@@ -380,12 +403,25 @@ impl Machines {
                         return Ok(None);
                     }
                 }
-                Location::Nowhere => return self.locator.loss_of(caller, id).await.map_or(Ok(None), |loss| Err(failed(loss))),
+                Location::Nowhere if kept_disks::find(&self.local, caller, id).is_some() => return Ok(None),
+                Location::Nowhere => {
+                    if let Some(freed) = self.free_disk_elsewhere(caller, id).await {
+                        return Ok(Some(freed));
+                    }
+                    return self.locator.loss_of(caller, id).await.map_or(Ok(None), |loss| Err(failed(loss)));
+                }
             }
         }
 
         let message = format!("machine {id} keeps being paused and resumed, so it was not killed");
         Err(failed(OperationError::new(ErrorCode::Busy, message, "repeat the request")))
+    }
+
+    /// Frees the disk of a machine that has ended on another node before that node's restart. Returns `None` if it has none.
+    async fn free_disk_elsewhere(&self, caller: &Caller, id: &str) -> Option<KillAnswer> {
+        let node = kept_disks::other_node(&self.local, caller, id)?;
+        let call = peers::kill(&KillRequest { ids: vec![id.to_owned()], all: false }).by(caller);
+        self.local.member().ok()?.call(node, &call, KILL_TIMEOUT).await.ok()
     }
 
     /// Kills running machines of this node, and frees the disks of those that have ended.
@@ -625,6 +661,9 @@ impl Machines {
 
         if is_unknown && let Some(id) = self.locator.find_paused(caller, &given).await? {
             return self.kill_paused(caller, id).await;
+        }
+        if is_unknown && let Some(freed) = self.free_disk_elsewhere(caller, &given).await {
+            return Ok(freed);
         }
         killed
     }

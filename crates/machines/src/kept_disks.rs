@@ -6,10 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::Caller;
+use control::state::{Cause, Life};
 use membership::{LocalNode, OperationError};
 use node::ShortId;
 use node::kept::KeptDisk;
-use types::{MachineId, Tenant};
+use types::{MachineId, NodeId, Tenant};
 
 /// Time for which a disk is kept.
 const TERM_MS: u64 = 24 * 3_600_000;
@@ -28,6 +29,17 @@ pub(crate) fn find(local: &LocalNode, caller: &Caller, given: &str) -> Option<Ke
 
     candidates.retain(|kept| short.matches(kept.record.id.as_uuid()) && caller.sees(&kept.record.tenant));
     candidates.pop().filter(|kept| candidates.is_empty() && !is_outdated(local, kept))
+}
+
+/// Returns the other node on which the log has a caller's machine ended. Only that node can have its disk.
+pub(crate) fn other_node(local: &LocalNode, caller: &Caller, given: &str) -> Option<NodeId> {
+    let state = local.stale_state();
+    let short = ShortId::parse(given).ok()?;
+    let end = membership::owned::matching(&state, caller, &short).find_map(|(_, listed)| listed.place.end())?;
+
+    let node = state.current_id(end.node);
+    let is_up = state.nodes.get(&node).is_some_and(|node| node.life == Life::Up);
+    (end.cause == Cause::Exit && node != local.id() && is_up).then_some(node)
 }
 
 /// Removes the disk of a machine, if it has one.
@@ -51,12 +63,18 @@ pub(crate) async fn remove_selected(
 
     for given in ids {
         let is_live = machines.id_of(&given, caller.tenant()).is_ok_and(|id| machines.running(id).is_ok());
-        match (!is_live).then(|| find(local, caller, &given)).flatten() {
-            Some(kept) => {
-                remove(local, kept.record.id).await?;
-                removed.push(kept.record.id);
-            }
-            None => others.push(given),
+        let Some(id) = (!is_live).then(|| find(local, caller, &given)).flatten().map(|kept| kept.record.id) else {
+            others.push(given);
+            continue;
+        };
+
+        // A restart has the lock from its last check of the disk until its machine runs.
+        let _guard = local.lock_machine(id).await;
+        if machines.running(id).is_ok() {
+            others.push(given);
+        } else {
+            remove(local, id).await?;
+            removed.push(id);
         }
     }
     Ok((removed, others))

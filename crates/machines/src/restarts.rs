@@ -9,17 +9,18 @@
 
 use std::mem::DropGuard;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use api::wire::{EventKind, Resumed, Terms};
 use api::{Caller, ErrorCode};
-use control::state::Cause;
 use futures_util::future::BoxFuture;
 use membership::background::{run_to_completion, supervise};
 use membership::capacity::ROOM_TIMEOUT;
 use membership::{LocalNode, OperationError};
 use node::engine::Ended;
 use node::kept::KeptDisk;
+use node::registry::Machine;
 use node::remains::Stopped;
 use node::service::{ForkFrom, ForkSpec};
 use node::settings::{Record, lifetime};
@@ -27,7 +28,7 @@ use node::volumes::Volume;
 use node::{MachineGuard, MachineSettings, NodeError, Service, ShortId, history};
 use storage::volumes::Volumes;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use types::{ImageId, MachineId, NodeId, Reason};
 
 use crate::attachments::written_names;
@@ -44,8 +45,8 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Lifetime of a temporary machine with a copy of a disk, in case its client does not kill it.
 const READER_LIFETIME_MS: u64 = 3_600_000;
 
-/// Boots a kept disk into an image, with or without the programs of its template.
-pub type Boot = Box<dyn Fn(KeptDisk, bool) -> BoxFuture<'static, Result<ImageId, OperationError>> + Send + Sync>;
+/// Boots a kept disk into an image, with or without the programs of its template. Setting the flag cancels the boot.
+pub type Boot = Box<dyn Fn(KeptDisk, bool, Arc<AtomicBool>) -> BoxFuture<'static, Result<ImageId, OperationError>> + Send + Sync>;
 
 /// Boots the disks of machines again.
 #[derive(derive_new::new)]
@@ -69,11 +70,7 @@ impl Restarts {
     /// Returns the other node on which the log has a caller's machine ended. Only that node can have its disk.
     #[must_use]
     pub fn node_of_disk(&self, caller: &Caller, given: &str) -> Option<NodeId> {
-        let state = self.local.stale_state();
-        let short = ShortId::parse(given).ok()?;
-        let end = membership::owned::matching(&state, caller, &short).find_map(|(_, listed)| listed.place.end())?;
-        let node = state.current_id(end.node);
-        (end.cause == Cause::Exit && node != self.local.id() && state.nodes.contains_key(&node)).then_some(node)
+        kept_disks::other_node(&self.local, caller, given)
     }
 
     /// Boots a machine that has ended on this node from its kept disk, under its ID and name.
@@ -89,7 +86,7 @@ impl Restarts {
 
         let this = Arc::clone(self);
         run_to_completion(async move {
-            Box::pin(this.restart(kept, false)).await?;
+            Box::pin(this.restart(kept, None)).await?;
             this.locator.protector.hold(id).await
         })
         .await?;
@@ -110,7 +107,7 @@ impl Restarts {
 
         let this = Arc::clone(self);
         run_to_completion(async move {
-            let image = this.boot(&kept, false).await?;
+            let image = this.boot(&kept, false, || Ok(())).await?;
             let _image = DropGuard::new((), |()| this.local.service().discard_boot(image));
 
             let spec = ForkSpec { limit_bytes: None, network: false, ..spec_of(&kept.record, image, settings) };
@@ -218,7 +215,7 @@ impl Restarts {
             for name in written_names(&old)? {
                 self.volumes.local_volumes()?.release_written(&name, id).await?;
             }
-            self.restart(kept, true).await
+            self.restart(kept, Some(&old)).await
         };
         let outcome = rebooting.await;
         machines.waiting_ports.close(id);
@@ -235,22 +232,22 @@ impl Restarts {
         Err(error)
     }
 
-    /// Boots a disk, and runs it as its machine. Without `is_reboot`, the machine has ended.
-    async fn restart(&self, kept: KeptDisk, is_reboot: bool) -> Result<(), OperationError> {
+    /// Boots a disk, and runs it as its machine. `old` is the entry of a machine that reboots; otherwise the machine has ended.
+    async fn restart(&self, kept: KeptDisk, old: Option<&Machine>) -> Result<(), OperationError> {
         let id = kept.record.id;
         let volumes = match kept.record.terms.volumes.as_slice() {
             [] => Vec::new(),
             mounts => Box::pin(self.volumes.local_volumes()?.open_for(id, mounts)).await?,
         };
 
-        let image = self.boot(&kept, true).await?;
+        let check = || old.map_or_else(|| self.check_kept(id), |old| self.check_rebooting(old).map(drop));
+        let image = self.boot(&kept, true, check).await?;
         let _image = DropGuard::new((), |()| self.local.service().discard_boot(image));
 
         let guard = self.local.lock_machine(id).await;
-        let (record, settings) = if is_reboot {
-            self.take_place_of_running(&guard, kept.record, volumes).await?
-        } else {
-            self.take_place_of_ended(&guard, kept.record, volumes).await?
+        let (record, settings) = match old {
+            Some(old) => self.take_place_of_running(&guard, self.check_rebooting(old)?, kept.record, volumes).await?,
+            None => self.take_place_of_ended(&guard, kept.record, volumes).await?,
         };
         Box::pin(self.fork(&guard, image, &record, settings)).await?;
 
@@ -258,19 +255,56 @@ impl Restarts {
         kept_disks::remove(&self.local, id).await
     }
 
-    async fn boot(&self, kept: &KeptDisk, starts_programs: bool) -> Result<ImageId, OperationError> {
+    /// Boots a disk. Its programs run meanwhile, so the boot is cancelled once `check` fails.
+    async fn boot(
+        &self,
+        kept: &KeptDisk,
+        starts_programs: bool,
+        check: impl Fn() -> Result<(), NodeError>,
+    ) -> Result<ImageId, OperationError> {
         let _slot = self.slots.acquire().await;
-        (self.boot)(kept.clone(), starts_programs).await
+        let is_cancelled = Arc::<AtomicBool>::default();
+        let mut booting = (self.boot)(kept.clone(), starts_programs, Arc::clone(&is_cancelled));
+
+        let cause = loop {
+            if let Err(cause) = check() {
+                break cause;
+            }
+            if let Ok(booted) = timeout(POLL_INTERVAL, &mut booting).await {
+                return booted;
+            }
+        };
+
+        is_cancelled.store(true, Ordering::Relaxed);
+        if let Ok(image) = booting.await {
+            self.local.service().discard_boot(image);
+        }
+        Err(cause.into())
+    }
+
+    /// Checks that a machine which reboots is still the one that has stopped, and may run. Returns its entry.
+    fn check_rebooting(&self, old: &Machine) -> Result<Machine, NodeError> {
+        let id = old.forked.id;
+        match self.local.service().machines().running(id) {
+            Ok(machine) if machine.is_suspended() => Err(NodeError::Suspended { id: id.to_string() }),
+            Ok(machine) if Arc::ptr_eq(&machine.uses, &old.uses) => Ok(machine),
+            _ => Err(killed(id)),
+        }
+    }
+
+    /// Checks that no kill has removed a disk.
+    fn check_kept(&self, id: MachineId) -> Result<(), NodeError> {
+        KeptDisk::exists(self.local.store(), id).then_some(()).ok_or_else(|| killed(id))
     }
 
     /// Removes the entry of a machine that reboots. Returns its record and settings, which may have changed during the boot.
     async fn take_place_of_running(
         &self,
         guard: &MachineGuard,
+        machine: Machine,
         kept: Record,
         volumes: Vec<Volume>,
     ) -> Result<(Record, MachineSettings), OperationError> {
-        let machine = self.local.service().machines().running(guard.id())?;
         let mut record = Record { history: kept.history, console: kept.console, ..machine.record() };
         record.terms.volumes = kept.terms.volumes;
 
@@ -280,8 +314,7 @@ impl Restarts {
         drop(machine);
 
         if self.local.change_unlimited(guard, Service::leave).await? == Some(Reason::Killed) {
-            let detail = "killed during its reboot".to_owned();
-            return Err(NodeError::Ended { id: record.id.to_string(), reason: Reason::Killed, detail }.into());
+            return Err(killed(record.id).into());
         }
         Ok((record, settings))
     }
@@ -297,10 +330,7 @@ impl Restarts {
         if self.local.machine(record.id).is_ok_and(|machine| machine.is_live()) {
             return Err(is_running(record.id));
         }
-        if KeptDisk::find(self.local.store(), record.id).is_none() {
-            let detail = "its disk was removed during the boot".to_owned();
-            return Err(NodeError::Ended { id: record.id.to_string(), reason: Reason::Killed, detail }.into());
-        }
+        self.check_kept(record.id)?;
 
         self.locator.owners.claim(std::slice::from_ref(guard), Claim::to_start(&record)).await?;
         let settings = MachineSettings::for_reboot(with_reboot(record.clone()), lifetime(record.terms.lifetime_ms)?, volumes)?;
@@ -327,8 +357,12 @@ impl Restarts {
             Ok(()) => Ok(self.local.run_unlimited(move |_| transition.finish()).await?),
             Err(error) => {
                 transition.cancel();
-                self.local.change_unlimited(guard, Service::abandon).await?;
-                Err(error)
+                if !self.local.change_unlimited(guard, Service::abandon).await? {
+                    return Err(error);
+                }
+
+                kept_disks::remove(&self.local, guard.id()).await?;
+                Err(killed(guard.id()).into())
             }
         }
     }
@@ -349,6 +383,10 @@ fn spec_of(record: &Record, image: ImageId, settings: MachineSettings) -> ForkSp
         tenant: Some(record.tenant.clone()),
         settings,
     }
+}
+
+fn killed(id: MachineId) -> NodeError {
+    NodeError::Ended { id: id.to_string(), reason: Reason::Killed, detail: "killed or replaced during its boot".to_owned() }
 }
 
 fn is_running(id: MachineId) -> OperationError {

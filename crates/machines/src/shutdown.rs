@@ -113,6 +113,13 @@ impl Shutdown {
     /// Refuses new machines from now on, and moves or saves the running ones within `timeout`. Returns those for which both have
     /// failed; they keep running.
     pub async fn preserve_machines(&self, timeout: Duration, destination: Destination) -> Vec<MachineId> {
+        // A machine that reboots has no state to save, and could not start once the stop has begun.
+        let began = Instant::now();
+        while !self.local.service().machines().remains.is_empty() && began.elapsed() < timeout / 2 {
+            sleep(POLL_INTERVAL).await;
+        }
+        let timeout = timeout.saturating_sub(began.elapsed());
+
         self.local.begin_stop();
         let Ok(member) = self.local.member() else { return self.preserve_standalone(timeout).await };
 

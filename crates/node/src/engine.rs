@@ -234,6 +234,9 @@ pub trait Machines: Send + Sync + 'static {
     /// [`EngineError`] if the machine is unknown or its console cannot be read.
     fn console(&self, machine: MachineId) -> Result<(Vec<u8>, u64), EngineError>;
 
+    /// Returns whether a machine has exited by itself, and has not been killed yet. Does not block.
+    fn has_exited(&self, machine: MachineId) -> bool;
+
     /// Returns the root disk of a Linux guest that runs, or has exited and has not been killed yet.
     fn disk_of(&self, machine: MachineId) -> Option<vm::disk::Disk>;
 

@@ -380,6 +380,10 @@ impl Machines for FakeEngine {
         None
     }
 
+    fn has_exited(&self, _machine: MachineId) -> bool {
+        false
+    }
+
     fn disk_of(&self, _machine: MachineId) -> Option<vm::disk::Disk> {
         None
     }

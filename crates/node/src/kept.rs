@@ -74,6 +74,12 @@ impl KeptDisk {
         store.notes().get(KIND, id)
     }
 
+    /// Returns whether a machine has a kept disk.
+    #[must_use]
+    pub fn exists(store: &Store, id: MachineId) -> bool {
+        store.notes().contains(KIND, id)
+    }
+
     /// Lists all kept disks.
     #[must_use]
     pub fn all(store: &Store) -> Vec<Self> {

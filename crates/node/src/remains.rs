@@ -70,6 +70,12 @@ impl Remains {
         self.table.lock().contains_key(&id)
     }
 
+    /// Returns whether all machines that have stopped have been finished.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.table.lock().is_empty()
+    }
+
     /// Returns whether a machine is booting again.
     #[must_use]
     pub fn is_rebooting(&self, id: MachineId) -> bool {
@@ -111,6 +117,8 @@ pub(crate) fn refusal_to_reboot(machine: &Machine) -> Option<String> {
         Some(format!("the guest asked for a reboot, and has had {REBOOTS_MAX} in {REBOOT_WINDOW_MINUTES} minutes"))
     } else if machine.volumes.iter().any(|mount| mount.mode == VolumeMode::Cow) {
         Some("the guest asked for a reboot, which does not keep the changes to its cow volumes".to_owned())
+    } else if machine.variables.as_ref().is_some_and(|variables| variables.expose().is_empty()) {
+        Some("the guest asked for a reboot, which does not keep variables of this size".to_owned())
     } else {
         None
     }

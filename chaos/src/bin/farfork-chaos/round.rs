@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use fastrand::Rng;
+use futures_util::future::OptionFuture;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use types::time::milliseconds;
@@ -77,6 +78,15 @@ pub(crate) async fn run(
     let mut before = chain.grow(cluster).await;
     before.add(workload.prepare(cluster, round, &mut faults[0]).await);
 
+    // A corrupt pack may be part of the counter's only save.
+    let mut counter = None;
+    if !faults[0].corrupts_packs() {
+        match workload.start_counter(cluster, round, faults[0].victims[0]).await {
+            Ok(started) => counter = Some(started),
+            Err(failure) => before.note(failure, true),
+        }
+    }
+
     let builds = match &faults[0] {
         // The new template could lose data before it has a second copy.
         fault if fault.corrupts_packs() => Some(false),
@@ -87,8 +97,10 @@ pub(crate) async fn run(
     let mut work_rng = rng.fork();
     let work = async {
         let running = workload.run(cluster, round, builds, &mut work_rng, &recovery);
-        let (mut outcome, chain_outcome) = tokio::join!(running, chain.finish(cluster));
+        let counting = OptionFuture::from(counter.as_ref().map(|counter| counter.run(cluster, &recovery, faults.len() == 1)));
+        let (mut outcome, chain_outcome, counted) = tokio::join!(running, chain.finish(cluster), counting);
         outcome.add(chain_outcome);
+        outcome.add(counted.unwrap_or_default());
         outcome
     };
     let breaking = async {

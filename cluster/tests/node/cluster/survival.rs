@@ -45,6 +45,7 @@ fn real_machine_continues_elsewhere_after_a_crash_and_a_hang() {
     sh(node, "sleeper", "echo dream > /tmp/note");
     sh(node, "writer", "echo booted > /home/log");
     reboot(node, "writer", "reboot");
+    assert_eq!(node.cli(&["fork", "base", "--volume", "home:/home", "--output", "json"]).error_code(), "VOLUME_IN_USE");
     wait_until_protected(node, "writer");
     sh(node, "writer", "echo flushed >> /home/log; sync; echo cached >> /home/log");
     wait_until_asleep(node, "sleeper");

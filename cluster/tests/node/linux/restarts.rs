@@ -56,6 +56,13 @@ fn real_guest_reboots_from_its_disk_a_bounded_number_of_times() {
     exec(&node, "m", "reboot -f");
     in_time("the machine has ended", || end_of(&node, "m").is_object());
     assert!(end_of(&node, "m")["detail"].as_str().unwrap().contains("has had 5 in 10 minutes"));
+
+    // A machine that is killed during its reboot stays dead, and leaves nothing.
+    node.json(&["exec", "parent", "--detach", "reboot", "-f"]);
+    in_time("the disk is stored", || image_count(&node) == 2);
+    node.json(&["kill", "parent"]);
+    in_time("the boot is over", || image_count(&node) == 1);
+    assert!(node.machines().is_empty());
 }
 
 #[test]
@@ -65,12 +72,12 @@ fn real_machine_that_ends_unasked_keeps_its_disk() {
     let mut node = start(tempfile::tempdir().unwrap());
     provide(&node, BASE);
 
-    node.json(&["fork", "base", "--name", "hungry", "--memory-limit", "24MiB", "--env", "COLOR=red"]);
+    node.json(&["fork", "base", "--name", "hungry", "--memory-limit", "16MiB", "--env", "COLOR=red"]);
     node.json(&["fork", "base", "--name", "off"]);
     node.json(&["fork", "base", "--name", "declined", "--survive", "off"]);
     sh(&node, "hungry", "echo work > /root/note; sync");
 
-    exec(&node, "hungry", "head -c 100000000 /dev/zero | sort");
+    exec(&node, "hungry", "yes > /dev/shm/data; sleep 600");
     for machine in ["off", "declined"] {
         exec(&node, machine, "poweroff");
     }

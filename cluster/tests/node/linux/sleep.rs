@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{BASE, cpu, in_time, node_with, sh};
 use crate::support::{Node, eventually};
@@ -61,4 +61,8 @@ fn real_idle_machine_sleeps_until_a_request_or_a_connection() {
     node.json(&["pause", "m"]);
     assert!(node.cli(&["exec", "m", "true"]).err.contains("is paused"));
     assert!(TcpStream::connect(&address).is_err());
+
+    let other = node.json(&["fork", "base", "--name", "other", "--idle", "1s"])["children"][0]["id"].take();
+    wait_until_asleep(&node, "other");
+    assert_eq!(node.json(&["kill", "--all"])["killed"], json!([other]));
 }

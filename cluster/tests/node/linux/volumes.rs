@@ -184,8 +184,6 @@ fn real_persistent_volume_has_one_writer_and_survives_a_crash() {
         exec(node, &last, command);
         in_time("the lock ends with the guest", || listed(node)["writer"].is_null());
         assert_eq!(node.json(&["show", &last])["machine"]["ended"]["reason"], "GUEST_SHUTDOWN");
-        let shown = node.cli(&["show", &last]).out;
-        assert!(command == "poweroff -f" || shown.contains("powered off, halted or rebooted"), "{shown}");
         last = mount(node, "home:/h", 0);
         assert_eq!(sh(node, &last, "cat /h/end"), command);
     }

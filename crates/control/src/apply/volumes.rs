@@ -110,12 +110,12 @@ pub(super) fn recover(state: &mut State, name: FullName, digest: Digest, writer:
     let FullName { tenant, name } = name;
     let volume = state.volumes.named.get_mut(&(tenant.clone(), name.clone())).ok_or(Refusal::VolumeChanged)?;
     let earlier = volume.writer.replace(writer);
-    volume.digest = digest;
+    let published = std::mem::replace(&mut volume.digest, digest);
     volume.pending = None;
 
     // A node that has left the cluster brings its writes back if it joins again.
     if let Some(Writer { node, machine }) = earlier.filter(|earlier| state.nodes.contains_key(&earlier.node)) {
-        let displaced = Displaced { node, machine, volume: volume.id, name, version: ImageKey { tenant, digest } };
+        let displaced = Displaced { node, machine, volume: volume.id, name, version: ImageKey { tenant, digest }, published };
         state.volumes.displaced.insert(displaced);
     }
     prune(&mut state.volumes);
@@ -213,8 +213,9 @@ pub(super) fn hand_over(state: &mut State, old: NodeId, successor: Option<NodeId
 }
 
 /// Advances each fallback to the newest version with enough copies, and drops the versions that nothing refers to.
-fn prune(Volumes { named, versions, checkpointed, .. }: &mut Volumes) {
-    let mut needed = BTreeSet::new();
+fn prune(Volumes { named, versions, checkpointed, displaced }: &mut Volumes) {
+    let published = displaced.iter().map(|entry| ImageKey { tenant: entry.version.tenant.clone(), digest: entry.published });
+    let mut needed = BTreeSet::from_iter(published);
     for ((tenant, _), volume) in named {
         let key = |digest: Digest| ImageKey { tenant: tenant.clone(), digest };
         let copies = |digest: Digest| versions.get(&key(digest)).map_or(0, |version| version.copies.len());

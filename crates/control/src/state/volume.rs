@@ -42,6 +42,8 @@ pub struct Displaced {
     pub name: Name,
     /// The version to which the volume has returned.
     pub version: ImageKey,
+    /// The version that was current before. It stays for as long as this entry does.
+    pub published: Digest,
 }
 
 /// The version of a volume at a checkpoint of its writer. It is listed until another machine locks the volume.

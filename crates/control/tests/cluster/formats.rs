@@ -18,7 +18,7 @@ fn encode_as(state: &State, format: u8) -> Vec<u8> {
         to_vec(&(&state.volumes.checkpointed, &state.tenants.submit_builds)),
         Ok(Vec::new()),
         to_vec(&state.owned),
-        to_vec(&state.protections),
+        to_vec(&(&state.protections, &state.volumes.displaced)),
     ]
     .map(Result::unwrap);
 

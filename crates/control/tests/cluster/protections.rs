@@ -1,8 +1,9 @@
 //! The standbys of machines.
 
 use control::command::{Command, Refusal};
-use control::state::{Cause, Place, Promotion, Target};
-use types::Epoch;
+use control::state::{Cause, ImageKey, Place, Promotion, Target, VolumeStep};
+use types::{DiskSize, Epoch, FullName, Tenant};
+use uuid::Uuid;
 
 use crate::owned::machine;
 use crate::{Cluster, key, node};
@@ -107,4 +108,63 @@ fn machine_without_a_save_is_lost_and_an_ended_one_has_no_standby() {
     killed.declare_lost(OWNER);
     killed.promote(STANDBY, killed.epoch()).unwrap_err();
     assert!(killed.state.protections.is_empty());
+}
+
+#[test]
+fn a_lock_waits_for_the_standby_and_passes_to_it_with_the_saved_version() {
+    let name = FullName::parse("home").unwrap();
+    let [first, saved, later] = [1, 2, 3].map(|number| key(number).digest);
+    let with_writer = || {
+        let mut cluster = Cluster::with_protected_machine();
+        let name = name.name.clone();
+        let size = DiskSize::from_bytes(16 << 20).unwrap();
+        let token = String::new().into();
+        let steps = [
+            (OWNER, VolumeStep::Create { name: name.clone(), id: Uuid::max(), size, digest: first, data_bytes: 0, token }),
+            (OWNER, VolumeStep::Lock { name: name.clone(), machine: machine(MACHINE), digest: first }),
+            (STANDBY, VolumeStep::Keep { name: name.clone(), digest: saved, data_bytes: 0 }),
+            (OWNER, VolumeStep::Commit { name, machine: machine(MACHINE), digest: later, data_bytes: 0 }),
+        ];
+        for (by, step) in steps {
+            cluster.run(Command::Volume { tenant: Tenant::default(), node: node(by), step }).unwrap();
+        }
+        cluster
+    };
+    let promote = |cluster: &mut Cluster| {
+        let promotion = Promotion {
+            machine: machine(MACHINE),
+            epoch: cluster.epoch(),
+            image: ImageKey { tenant: Tenant::default(), digest: key(9).digest },
+            record: "{}".to_owned().into(),
+            volumes: vec![(name.name.clone(), saved)],
+        };
+        let incarnation = cluster.incarnation(STANDBY);
+        cluster.run(Command::Promote { node: node(STANDBY), incarnation, promotions: vec![promotion] }).unwrap();
+    };
+    let volume = |cluster: &Cluster| {
+        let volume = cluster.state.volumes.get(&name).unwrap();
+        (volume.digest, volume.writer.map(|writer| writer.node))
+    };
+
+    // The later version stays until the lost node has settled.
+    let mut cluster = with_writer();
+    cluster.declare_lost(OWNER);
+    promote(&mut cluster);
+    assert_eq!(volume(&cluster), (saved, Some(node(STANDBY))));
+    assert!(cluster.state.volumes.version(&name.tenant, later).is_some());
+
+    let step = VolumeStep::Settle { volume: Uuid::max(), machine: machine(MACHINE) };
+    cluster.run(Command::Volume { tenant: Tenant::default(), node: node(OWNER), step }).unwrap();
+    assert!(cluster.state.volumes.displaced.is_empty() && cluster.state.volumes.version(&name.tenant, later).is_none());
+
+    // The lock outlasts a node that has left, but only for the standby.
+    for is_promoted in [true, false] {
+        let mut cluster = with_writer();
+        cluster.run(Command::Revoke { node: node(OWNER) }).unwrap();
+        assert_eq!(volume(&cluster).1, Some(node(OWNER)));
+
+        if is_promoted { promote(&mut cluster) } else { cluster.unprotect(STANDBY) }
+        assert_eq!(volume(&cluster).1, is_promoted.then_some(node(STANDBY)));
+        assert!(cluster.state.volumes.displaced.is_empty());
+    }
 }

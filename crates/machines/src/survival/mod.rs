@@ -280,7 +280,9 @@ impl Protector {
             }
 
             // The promise starts with the first save, and a reply does not wait long for that.
-            let has_standby = self.has_standby(id);
+            // A first save in progress would undo this change in a volume too, so a writer waits for it.
+            let is_writer = self.local.machine(id).is_ok_and(|machine| machine.writes_to_volume());
+            let has_standby = self.has_standby(id) || is_writer && self.may_have_save(id);
             let deadline = if has_standby { began + HOLD_TIMEOUT } else { since + FIRST_SAVE_TIMEOUT };
             let is_late = Instant::now() >= deadline;
             if lapse.is_some() || is_late {

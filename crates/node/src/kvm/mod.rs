@@ -629,6 +629,13 @@ impl Machines for KvmEngine {
         self.running(machine)?.machine.form().console().map_err(pool_error)
     }
 
+    fn has_exited(&self, machine: MachineId) -> bool {
+        match self.running(machine) {
+            Ok(running) => matches!(running.machine.peek(), Form::Awake(jailed) if jailed.ended().is_some()),
+            Err(error) => matches!(error.kind, ErrorKind::Ended(_)),
+        }
+    }
+
     fn disk_of(&self, machine: MachineId) -> Option<Disk> {
         if let Some(Machine::Gone { disk, .. }) = self.lock().machines.get(&machine) {
             return disk.clone();

@@ -62,7 +62,8 @@ pub struct Machine {
     pub mounting: Arc<RwLock<()>>,
     /// The secret from which the machine's access tokens are derived.
     pub secret: Secret,
-    /// The variables that its forks have set, as entries that each end with a NUL. A reboot sets them again.
+    /// The variables that its forks have set, as entries that each end with a NUL. A reboot sets them again. The text is
+    /// empty if they are too large for the record.
     pub variables: Option<Arc<Secret>>,
     /// The requests that have needed the machine.
     pub uses: Arc<Uses>,

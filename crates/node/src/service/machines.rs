@@ -308,6 +308,12 @@ impl Machines {
         self.engine.host().and_then(|host| host.profile_of(class)).unwrap_or_else(|| self.engine.cpu())
     }
 
+    /// Returns whether the worker of a machine has exited by itself.
+    #[must_use]
+    pub fn has_exited(&self, id: MachineId) -> bool {
+        self.engine.has_exited(id)
+    }
+
     /// Returns whether a machine has the CPU model x86-64-v2.
     #[must_use]
     pub fn lacks_avx(&self, id: MachineId) -> bool {

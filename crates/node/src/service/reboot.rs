@@ -15,19 +15,18 @@ use crate::registry::{Machine, MachineGuard};
 use crate::volumes::Volume;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum size of the variables that a machine's record has.
-const VARIABLES_BYTES_MAX: usize = 128 << 10;
+/// Maximum size of the variables that a machine's record has. The records of a group must fit into one entry of the log.
+const VARIABLES_BYTES_MAX: usize = 16 << 10;
 
 impl Service {
-    /// Remembers the variables that a machine's guest has been given, for its reboots. Beyond a limit, the earlier ones stay.
+    /// Remembers the variables that a machine's guest has been given, for its reboots.
     ///
     /// # Errors
     /// [`NodeError`] if the machine is not running.
     pub fn remember_variables(&self, id: MachineId, entries: &[u8]) -> Result<(), NodeError> {
         self.machines.registry.change_unlocked(id, |machine| {
-            if entries.len() <= VARIABLES_BYTES_MAX {
-                machine.variables = Some(Arc::new(Secret::from(String::from_utf8_lossy(entries).into_owned())));
-            }
+            let kept = if entries.len() <= VARIABLES_BYTES_MAX { entries } else { &[] };
+            machine.variables = Some(Arc::new(Secret::from(String::from_utf8_lossy(kept).into_owned())));
             Ok(())
         })
     }

@@ -384,6 +384,10 @@ impl Machines for SimulatedEngine {
         receiver
     }
 
+    fn has_exited(&self, _machine: MachineId) -> bool {
+        false
+    }
+
     fn disk_of(&self, _machine: MachineId) -> Option<Disk> {
         None
     }

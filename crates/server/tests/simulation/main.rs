@@ -324,6 +324,11 @@ mod scripted {
     fn a_writer_survives_with_its_volume_and_later_flushes_are_kept() {
         assert_passes(Script::LostWriter);
     }
+
+    #[test]
+    fn a_machine_runs_once_and_loses_nothing_in_one_way_partitions() {
+        assert_passes(Script::OneWayCuts);
+    }
 }
 
 /// Searches for a planted bug. `recorded_seed` has found it before, but a change to the nodes can give a seed another course.

@@ -81,7 +81,7 @@ impl Links {
     }
 
     /// Carries one direction of a stream. Returns when the stream breaks.
-    async fn carry(&self, host: usize, mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) {
+    async fn carry(&self, host: usize, is_response: bool, mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) {
         let is_doomed = *self.world.is_lossy.lock() && self.world.below(BREAK_ODDS) == 0;
         let mut buffer = vec![0; BUFFER_LEN];
         while let Ok(len @ 1..) = from.read(&mut buffer).await {
@@ -90,6 +90,10 @@ impl Links {
                 sleep(delay).await;
             }
 
+            let is_unheard = is_response && self.world.hosts.lock()[host].unheard_by.contains(&self.host);
+            if is_unheard {
+                return sleep(IDLE_TIMEOUT).await;
+            }
             if is_doomed || !self.until_reachable(host).await || to.write_all(&buffer[..len]).await.is_err() {
                 return;
             }
@@ -135,8 +139,8 @@ impl Connector for Links {
                 let (requests, to_client) = split(near);
                 let (responses, to_server) = split(far);
                 tokio::select! {
-                    () = links.carry(host, requests, to_server) => {}
-                    () = links.carry(host, responses, to_client) => {}
+                    () = links.carry(host, false, requests, to_server) => {}
+                    () = links.carry(host, true, responses, to_client) => {}
                 }
             });
             Ok(Box::new(client) as Box<dyn Stream>)

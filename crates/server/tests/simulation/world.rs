@@ -45,6 +45,8 @@ pub(crate) struct Host {
     pub(crate) last_store: Weak<Store>,
     /// Hosts reach each other if they are on the same side.
     pub(crate) side: bool,
+    /// The hosts that get no messages from this one, although it gets theirs.
+    pub(crate) unheard_by: Vec<usize>,
     /// Whether Raft's messages to this host arrive, or are held back. Responses to its own messages always do.
     pub(crate) receives_log: bool,
     /// Time by which API requests to this host, and its responses, are late.
@@ -178,6 +180,7 @@ impl World {
                 is_starting: false,
                 last_store: Weak::new(),
                 side: false,
+                unheard_by: Vec::new(),
                 receives_log: true,
                 request_delay: Duration::ZERO,
                 before_repair: BTreeSet::new(),
@@ -273,7 +276,8 @@ impl World {
     /// Returns the process on host `to`, if a message from host `from` arrives there.
     pub(crate) fn reach(&self, from: usize, to: usize) -> Option<Arc<Process>> {
         let hosts = self.hosts.lock();
-        hosts[to].process.clone().filter(|_| hosts[from].side == hosts[to].side && hosts[from].process.is_some())
+        let is_linked = hosts[from].side == hosts[to].side && !hosts[from].unheard_by.contains(&to);
+        hosts[to].process.clone().filter(|_| is_linked && hosts[from].process.is_some())
     }
 
     pub(crate) fn set_full(&self, host: usize, is_full: bool) {

@@ -68,7 +68,7 @@ impl LocalVolumes {
 
         // The replica may still have an entry whose file belongs to a new writer.
         let _one_at_a_time = self.recovering.lock().await;
-        for Displaced { machine, volume, name, version, .. } in self.displaced_in(&*self.member.read().await?) {
+        for Displaced { machine, volume, name, version, published, .. } in self.displaced_in(&*self.member.read().await?) {
             let file = names::volume_writer(&version.tenant, volume, machine);
 
             // The suspended copy of the machine may still have the file open.
@@ -79,7 +79,10 @@ impl LocalVolumes {
             });
             closing.await?;
 
-            if let Some(later) = self.store().entry(&file).filter(|entry| entry.digest != Some(version.digest)) {
+            // A writer without a file has flushed nothing. If it began at another version than the save has, it began after the save.
+            let base = names::volume_version(&ImageKey { tenant: version.tenant.clone(), digest: published });
+            let last = self.store().entry(&file).or_else(|| self.store().entry(&base));
+            if let Some(later) = last.filter(|entry| entry.digest != Some(version.digest)) {
                 keep_as_volume(self, FullName { tenant: version.tenant.clone(), name }, later).await?;
             }
             self.remove_writer(file).await?;

@@ -1,6 +1,7 @@
 //! Opens volumes for the machines of this node.
 
 use std::collections::HashMap;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 
 use api::wire::{VolumeMode, VolumeMount};
@@ -44,6 +45,8 @@ pub struct LocalVolumes {
     pub(super) recording: tokio::sync::Mutex<()>,
     /// Held while the writes of an earlier membership are brought back.
     pub(super) recovering: tokio::sync::Mutex<()>,
+    /// Set when a stop that was meant to preserve this node's machines is about to kill those that are left.
+    pub(super) is_abandoning: AtomicBool,
     pub(super) catalog: Arc<Executor>,
 }
 
@@ -61,6 +64,7 @@ impl LocalVolumes {
             publishing: Default::default(),
             recording: Default::default(),
             recovering: Default::default(),
+            is_abandoning: AtomicBool::new(false),
             catalog: Arc::clone(catalog),
         });
         supervise("volume writers", &volumes, Self::publish_writes);
@@ -123,7 +127,9 @@ impl LocalVolumes {
         let _opening = self.opening.read().await;
         let (name, (volume, version)) = (name.clone(), super::publish::find(&*self.member.read().await?, name)?);
         let (key, node) = (ImageKey { tenant: name.tenant.clone(), digest: volume.digest }, self.member.node());
-        if let Some(state::Writer { node, machine }) = volume.writer.filter(|_| wanted.is_persistent()) {
+        let is_rebooting = self.host.service().machines().remains.is_rebooting(machine);
+        let has_lock = is_rebooting && volume.writer == Some(state::Writer { node, machine });
+        if let Some(state::Writer { node, machine }) = volume.writer.filter(|_| wanted.is_persistent() && !has_lock) {
             return Err(self.describe_lock(Refusal::VolumeLocked { name: name.name, machine, node }.into()).into());
         }
         if !wanted.is_persistent() && !version.users.contains(&node) {
@@ -155,7 +161,9 @@ impl LocalVolumes {
         }
 
         let written = self.add_writer(&name, &wanted.path, file, &content);
-        self.propose(&name.tenant, VolumeStep::Lock { name: name.name.clone(), machine, digest: key.digest }).await?;
+        if !has_lock {
+            self.propose(&name.tenant, VolumeStep::Lock { name: name.name.clone(), machine, digest: key.digest }).await?;
+        }
         self.write_lineage(Lineage::begin(self.store(), &self.member, &name, &volume, machine)).await;
         Ok(written)
     }

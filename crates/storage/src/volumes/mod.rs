@@ -227,7 +227,7 @@ impl Volumes {
     /// Flushes and unlocks the volumes that this node's machines write to. Call this before the engine stops.
     pub async fn release_volumes(&self) {
         if let Ok(volumes) = self.local_volumes() {
-            volumes.release().await;
+            volumes.release(self.local.is_stopping()).await;
         }
     }
 

@@ -2,6 +2,7 @@
 //! machine mounts the volume, at intervals, and when the writer has ended or detached it.
 
 use std::collections::HashMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -156,7 +157,7 @@ impl LocalVolumes {
 
         // This is checked first, so that no flush can follow the last version. A saved machine will write again.
         let is_saved = SavedMachine::find(self.store(), machine).is_some() || self.may_return(&state, machine);
-        let is_last = !self.is_writing(&file) && !is_saved;
+        let is_last = !self.is_writing(&file) && !is_saved && !self.may_reboot(machine);
         drop(state);
 
         let own_file = file.clone();
@@ -197,9 +198,19 @@ impl LocalVolumes {
         Ok(())
     }
 
+    /// Returns whether a machine reboots, or has lost its worker so recently that it is not known yet whether it will.
+    fn may_reboot(&self, machine: MachineId) -> bool {
+        let machines = self.host.service().machines();
+
+        // The remains are read second, because the machine is among them before it leaves the registry.
+        machines.running(machine).is_ok_and(|running| running.writes_to_volume() && machines.has_exited(machine))
+            || machines.remains.is_rebooting(machine)
+    }
+
     /// Returns whether a standby may continue a machine that no longer runs on this node.
     fn may_return(&self, state: &State, machine: MachineId) -> bool {
-        let runs = self.host.service().machines().known(machine).is_some_and(|known| known.is_live());
+        let is_live = self.host.service().machines().known(machine).is_some_and(|known| known.is_live());
+        let runs = is_live && !self.is_abandoning.load(Ordering::SeqCst);
         !runs && state.protections.contains_key(&machine) && state.node_of(machine) == Some(self.member.node())
     }
 
@@ -230,8 +241,10 @@ impl LocalVolumes {
         self.publish(name).await
     }
 
-    /// Flushes and unlocks this node's volumes before it shuts down, and gives another node some time to copy them.
-    pub(crate) async fn release(self: &Arc<Self>) {
+    /// Flushes and unlocks this node's volumes before it shuts down, and gives another node some time to copy them. If the stop
+    /// `is_preserving`, the writers that have a standby keep their locks.
+    pub(crate) async fn release(self: &Arc<Self>, is_preserving: bool) {
+        self.is_abandoning.store(is_preserving, Ordering::SeqCst);
         let locked = self.locked(&self.member.consensus.stale());
         if locked.is_empty() {
             return;
@@ -250,8 +263,9 @@ impl LocalVolumes {
             let state = self.member.consensus.stale();
             let has_peer =
                 state.nodes.iter().any(|(id, node)| *id != self.member.node() && node.is_open() && !node.is_stopping());
+            let is_unlocking = |volume: &Volume| volume.writer.is_some_and(|writer| !self.may_return(&state, writer.machine));
             find(&state, name)
-                .is_ok_and(|(volume, version)| volume.writer.is_some() || has_peer && version.copies.len() < COPIES)
+                .is_ok_and(|(volume, version)| is_unlocking(&volume) || has_peer && version.copies.len() < COPIES)
         };
         let releasing = async {
             let mut published = Vec::new();

@@ -4,9 +4,10 @@
 //! on another host reads all files from its disk, and those that its parent wrote just before the fork. This detects wrong bytes,
 //! lost or duplicated tasks, mixed-up templates, and children that share a sibling's identity. Machines also append
 //! to a volume, which must keep everything that they have flushed, claim an effect, and move. Others form chains of branches and
-//! checkpoints, or a group.
+//! checkpoints, or a group, or count acknowledged commands.
 
 mod chains;
+mod counter;
 mod garbage;
 mod groups;
 mod history;
@@ -75,6 +76,9 @@ pub(crate) struct Outcome {
     pub(crate) accepted_after_ms: u64,
     /// Time from submitting the job until all of its tasks had finished.
     pub(crate) done_after_ms: u64,
+    /// Number of commands that the round's protected machine has acknowledged.
+    #[serde(default)]
+    pub(crate) acknowledged: usize,
 }
 
 /// Tracks when the cluster has recovered from a round's faults.
@@ -93,9 +97,13 @@ impl Recovery {
     }
 
     pub(crate) async fn wait(&self) {
-        while self.at.get().is_none() {
+        while !self.is_done() {
             sleep(Duration::from_millis(50)).await;
         }
+    }
+
+    fn is_done(&self) -> bool {
+        self.at.get().is_some()
     }
 
     /// Whether the time allowed for finishing work after the cluster's recovery has run out.
@@ -255,6 +263,7 @@ impl Outcome {
     /// Merges the violations and refusals of another outcome.
     pub(crate) fn add(&mut self, other: Self) {
         self.violations.extend(other.violations);
+        self.acknowledged += other.acknowledged;
         for (what, count) in other.refusals {
             *self.refusals.entry(what).or_default() += count;
         }
@@ -266,7 +275,7 @@ impl Outcome {
         }
     }
 
-    fn note(&mut self, failure: Failure, must_work: bool) {
+    pub(crate) fn note(&mut self, failure: Failure, must_work: bool) {
         match failure {
             Failure::Violation(what) => self.violations.push(what),
             Failure::Refused(what) if must_work => {

@@ -80,6 +80,7 @@ pub(crate) enum Script {
     LostOthers,
     LostGroup,
     LostWriter,
+    OneWayCuts,
     OrphanBases,
     ResumedLifetime,
 }
@@ -134,6 +135,7 @@ pub(crate) async fn run(world: Arc<World>, script: Script) -> Outcome {
             Script::LostOthers => survival::lose_others(&world).await,
             Script::LostGroup => survival::return_as_a_group(&world, host).await,
             Script::LostWriter => survival::return_with_the_volume(&world, host).await,
+            Script::OneWayCuts => survival::cut_one_way(&world, host).await,
             Script::ResumedLifetime => survival::keep_the_lifetime(&world, host).await,
             Script::OrphanBases => survival::keep_the_base(&world).await,
             Script::Recovery => recovery::lose_the_majority(&world).await,

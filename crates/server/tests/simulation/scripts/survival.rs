@@ -9,7 +9,7 @@ use std::time::Duration;
 use api::wire::{CreateNetworkRequest, EventKind, HistoryAnswer};
 use control::Command;
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use types::MachineId;
 
 use super::owners::{cut_off, expect};
@@ -241,6 +241,34 @@ pub(super) async fn return_with_the_volume(world: &Arc<World>, host: usize) -> O
     write(world, id).await?;
     world.process(host).run(move |process| async move { process.kill(id).await }).await?;
     start(world, host, writing_to(&volume)).await.map(drop)
+}
+
+/// The owner is not heard, or hears nothing: first by its standby alone, and then by all hosts. A client keeps sending commands.
+pub(super) async fn cut_one_way(world: &Arc<World>, host: usize) -> Outcome {
+    let id = protected(world, host, json!({ "name": "work" })).await?;
+
+    for (is_mute, is_from_all) in [(true, false), (false, false), (true, true), (false, true)] {
+        let owner = host_of(world, id)?;
+        let standby = standby_of(world, id)?;
+        acknowledge(world, id).await?;
+
+        for other in (0..world.host_count()).filter(|other| *other != owner && (is_from_all || *other == standby)) {
+            let (from, to) = if is_mute { (owner, other) } else { (other, owner) };
+            world.hosts.lock()[from].unheard_by.push(to);
+        }
+
+        // The engine checks each command that is acknowledged. The others may fail.
+        let end = Instant::now() + TAKEOVER;
+        while Instant::now() < end {
+            drop(timeout(SETTLE, acknowledge(world, id)).await);
+            sleep(SETTLE).await;
+        }
+
+        world.hosts.lock().iter_mut().for_each(|host| host.unheard_by.clear());
+        repair(world, owner).await?;
+        sleep(BACKGROUND).await;
+    }
+    acknowledge(world, id).await
 }
 
 async fn start(world: &World, host: usize, request: Value) -> Result<MachineId, String> {
