@@ -164,8 +164,13 @@ fn usage(answer: &StoreAnswer) -> String {
 }
 
 fn image_row(image: &ImageUsage) -> [String; 5] {
+    // The name of a kept disk ends with its machine's ID.
+    let is_kept_disk = types::Name::parse(&image.name).is_ok_and(|name| control::catalog::names::is_kept_disk(&name));
+    let ended_machine = image.name.rsplit('.').next().filter(|_| is_kept_disk).and_then(|id| Uuid::try_parse(id).ok());
+
     let (name, kind) = match image.paused_machine.as_deref().map(Uuid::try_parse) {
         Some(Ok(machine)) => (short(&machine), "paused"),
+        _ if let Some(machine) = ended_machine => (short(&machine), "kept disk"),
         _ => match image.volume.as_deref() {
             Some(_) if image.is_unknown => (image.name.clone(), "volume"),
             Some("") => ("(earlier version)".to_owned(), "volume"),

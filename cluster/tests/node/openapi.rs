@@ -40,7 +40,7 @@ fn a_node_describes_every_route_that_it_has() {
     let node = Node::start("");
     let described = node.http("GET", "/v1/openapi.json", b"").json();
     let paths = described["paths"].as_object().unwrap();
-    assert_eq!(paths.len(), 100, "{:?}", paths.keys());
+    assert_eq!(paths.len(), 102, "{:?}", paths.keys());
     for (path, methods) in paths {
         for method in methods.as_object().unwrap().keys() {
             let answer = node.http(

@@ -308,7 +308,12 @@ impl Builds {
     ///
     /// # Errors
     /// Fails if this node has no guest files, or the disk does not boot.
-    pub async fn boot_kept(&self, kept: KeptDisk, starts_programs: bool, is_cancelled: Arc<AtomicBool>) -> Result<ImageId, OperationError> {
+    pub async fn boot_kept(
+        &self,
+        kept: KeptDisk,
+        starts_programs: bool,
+        is_cancelled: Arc<AtomicBool>,
+    ) -> Result<ImageId, OperationError> {
         let files = self.boot_files().await.map_err(|error| {
             let (code, remedy) = error.code_and_remedy();
             OperationError::new(code, error.to_string(), remedy)

@@ -46,7 +46,8 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(60);
 const READER_LIFETIME_MS: u64 = 3_600_000;
 
 /// Boots a kept disk into an image, with or without the programs of its template. Setting the flag cancels the boot.
-pub type Boot = Box<dyn Fn(KeptDisk, bool, Arc<AtomicBool>) -> BoxFuture<'static, Result<ImageId, OperationError>> + Send + Sync>;
+pub type Boot =
+    Box<dyn Fn(KeptDisk, bool, Arc<AtomicBool>) -> BoxFuture<'static, Result<ImageId, OperationError>> + Send + Sync>;
 
 /// Boots the disks of machines again.
 #[derive(derive_new::new)]

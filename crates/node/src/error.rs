@@ -218,7 +218,8 @@ impl NodeError {
             Self::NotReady { .. } | Self::Transition(_) => "wait a moment and retry; `farfork show` prints the machine's state",
             Self::Suspended { .. } => "it continues once its node reaches the standby or a quorum; see `farfork node ls`",
             Self::Ambiguous { .. } => "use more digits from the end of the ID",
-            Self::Ended { .. } => "fork a new machine",
+            Self::Ended { reason: Reason::Killed, .. } => "fork a new machine",
+            Self::Ended { .. } => "fork a new machine; if this one was protected, `farfork start` boots its disk",
             Self::NotVerifiable { .. } => "fork without verification, or from the probe guest",
             Self::NoNetworkCard { .. } => {
                 "rebuild the template, since older templates may have no network interface; or omit --network"

@@ -10,7 +10,7 @@ use crate::linux::restarts::reboot;
 use crate::linux::sleep::wait_until_asleep;
 use crate::linux::{self, BASE, in_time, sh};
 use crate::real::family;
-use crate::support::{Node, PROGRAM, eventually, http};
+use crate::support::{CliOutput, Node, PROGRAM, eventually, http};
 
 fn show(node: &Node, machine: &str) -> Value {
     node.json(&["show", machine])
@@ -55,10 +55,14 @@ fn real_machine_continues_elsewhere_after_a_crash_and_a_hang() {
     let socket = node.socket.clone();
     let request = json!({ "command": ["sh", "-c", "touch /tmp/began; sleep 1000"] }).to_string();
     let interrupted = std::thread::spawn(move || http(&socket, "POST", "/v1/machines/b/exec", request.as_bytes()));
-    in_time("the request has begun", || linux::exec(node, "b", "ls /tmp/began").code == Some(0));
+    let mut command = node.command(&["exec", "b", "sh", "-c", "touch /tmp/too; sleep 1000"]);
+    let command = std::thread::spawn(move || CliOutput::of(command.output().unwrap()));
+    in_time("the requests have begun", || linux::exec(node, "b", "ls /tmp/began /tmp/too").code == Some(0));
 
     cluster.crash(2);
     assert_eq!(interrupted.join().unwrap().json()["error"]["code"], "OUTCOME_UNKNOWN");
+    let command = command.join().unwrap();
+    assert!(command.err.contains("has returned to its state of"), "{command:?}");
 
     let node = cluster.node(0);
     wait_until_running(node, "b");

@@ -4,6 +4,7 @@ use std::fs;
 
 use serde_json::Value;
 
+use super::memory::ROOMY;
 use super::sleep::{get_page, published_address};
 use super::{BASE, cpu, exec, in_time, node, provide, sh};
 use crate::support::{Node, eventually};
@@ -58,7 +59,7 @@ fn real_guest_reboots_from_its_disk_a_bounded_number_of_times() {
     assert!(end_of(&node, "m")["detail"].as_str().unwrap().contains("has had 5 in 10 minutes"));
 
     // A machine that is killed during its reboot stays dead, and leaves nothing.
-    node.json(&["exec", "parent", "--detach", "reboot", "-f"]);
+    node.cli(&["exec", "parent", "--detach", "reboot", "-f"]);
     in_time("the disk is stored", || image_count(&node) == 2);
     node.json(&["kill", "parent"]);
     in_time("the boot is over", || image_count(&node) == 1);
@@ -70,14 +71,14 @@ fn real_machine_that_ends_unasked_keeps_its_disk() {
     let flags = [cpu(), "--survive=on".to_owned()];
     let start = |directory| Node::start_in(directory, &flags.each_ref().map(String::as_str));
     let mut node = start(tempfile::tempdir().unwrap());
-    provide(&node, BASE);
+    provide(&node, ROOMY);
 
-    node.json(&["fork", "base", "--name", "hungry", "--memory-limit", "16MiB", "--env", "COLOR=red"]);
-    node.json(&["fork", "base", "--name", "off"]);
-    node.json(&["fork", "base", "--name", "declined", "--survive", "off"]);
+    node.json(&["fork", ROOMY.name, "--name", "hungry", "--memory-limit", "24MiB", "--env", "COLOR=red"]);
+    node.json(&["fork", ROOMY.name, "--name", "off"]);
+    node.json(&["fork", ROOMY.name, "--name", "declined", "--survive", "off"]);
     sh(&node, "hungry", "echo work > /root/note; sync");
 
-    exec(&node, "hungry", "yes > /dev/shm/data; sleep 600");
+    exec(&node, "hungry", "yes > /dev/shm/data");
     for machine in ["off", "declined"] {
         exec(&node, machine, "poweroff");
     }
@@ -86,6 +87,8 @@ fn real_machine_that_ends_unasked_keeps_its_disk() {
 
     let refused = node.cli(&["start", "declined"]);
     assert!(refused.err.contains("its disk is not kept"), "{refused:?}");
+
+    eventually("the store lists both disks", || node.cli(&["store"]).out.matches("kept disk").count() == 2);
 
     let copy = tempfile::NamedTempFile::new().unwrap();
     let copied = node.cli(&["cp", "hungry:/root/note", copy.path().to_str().unwrap()]);

@@ -57,6 +57,8 @@ pub(super) const SECTIONS: [(&str, &[Example]); 14] = [
                 "machines_snapshot",
                 &["ask /v1/machines/$machine/snapshot -d '{\"name\":\"now\"}' | jq .name", "ask /v1/templates/now -X DELETE"],
             ),
+            shown("machines_start", &["ask /v1/machines/$machine/start -X POST"]),
+            shown("machines_open_disk", &["ask /v1/machines/$machine/disk -X POST | jq .id"]),
             runs("machines_kill_one", &["ask /v1/machines/$machine -X DELETE"]),
             runs("machines_kill", &["ask /v1/machines/kill -d '{\"all\":true}'"]),
         ],

@@ -163,7 +163,11 @@ fn a_lock_waits_for_the_standby_and_passes_to_it_with_the_saved_version() {
         cluster.run(Command::Revoke { node: node(OWNER) }).unwrap();
         assert_eq!(volume(&cluster).1, Some(node(OWNER)));
 
-        if is_promoted { promote(&mut cluster) } else { cluster.unprotect(STANDBY) }
+        if is_promoted {
+            promote(&mut cluster)
+        } else {
+            cluster.unprotect(STANDBY)
+        }
         assert_eq!(volume(&cluster).1, is_promoted.then_some(node(STANDBY)));
         assert!(cluster.state.volumes.displaced.is_empty());
     }

@@ -273,6 +273,11 @@ impl Protector {
                 return self.check_gone_for_good(id).await;
             }
 
+            // Another request's save may have succeeded while this one's has failed.
+            if self.with_tracked(id, |tracked| tracked.has_saved(ticket)) {
+                return Ok(());
+            }
+
             // The guest has nothing to save until it has booted.
             if self.local.service().machines().remains.is_rebooting(id) && began.elapsed() < HOLD_TIMEOUT {
                 sleep(RETRY_DELAY).await;

@@ -67,9 +67,9 @@ impl Tracked {
         self.released < self.saved && self.lapse.is_none()
     }
 
-    /// Returns whether the machine has changed, and its last save was long enough ago.
+    /// Returns whether the machine has changed or its protection has lapsed, and its last save was long enough ago.
     pub(super) fn is_due(&self) -> bool {
-        self.changed > self.saved && self.may_try()
+        (self.changed > self.saved || self.lapse.is_some()) && self.may_try()
     }
 
     /// Returns whether the last attempt was long enough ago.

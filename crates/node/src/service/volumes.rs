@@ -218,7 +218,9 @@ impl Machines {
     pub fn flush_volumes(&self, id: MachineId) -> Result<(), EngineError> {
         // A pause has flushed them before it stopped the vCPUs, without which the agent cannot respond.
         let is_flushed = |machine: &Machine| machine.is_stopped && machine.lifecycle == Lifecycle::Pausing;
-        if self.known(id).is_none_or(|machine| !machine.writes_to_volume() || is_flushed(&machine)) || self.remains.is_rebooting(id) {
+        if self.known(id).is_none_or(|machine| !machine.writes_to_volume() || is_flushed(&machine))
+            || self.remains.is_rebooting(id)
+        {
             return Ok(());
         }
 

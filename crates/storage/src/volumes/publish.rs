@@ -264,8 +264,7 @@ impl LocalVolumes {
             let has_peer =
                 state.nodes.iter().any(|(id, node)| *id != self.member.node() && node.is_open() && !node.is_stopping());
             let is_unlocking = |volume: &Volume| volume.writer.is_some_and(|writer| !self.may_return(&state, writer.machine));
-            find(&state, name)
-                .is_ok_and(|(volume, version)| is_unlocking(&volume) || has_peer && version.copies.len() < COPIES)
+            find(&state, name).is_ok_and(|(volume, version)| is_unlocking(&volume) || has_peer && version.copies.len() < COPIES)
         };
         let releasing = async {
             let mut published = Vec::new();
