@@ -45,7 +45,8 @@ async fn why_gone(id: &str, context: &Context) -> Option<CliError> {
     let recovery = history.events.last().filter(|event| event.kind == EventKind::Recover)?;
     let instant = recovery.message.as_deref().unwrap_or_default();
 
-    let message = format!("the connection to machine {id} was closed; it has lost its node, and has returned to its state of {instant}");
+    let message =
+        format!("the connection to machine {id} was closed; it has lost its node, and has returned to its state of {instant}");
     let remedy = "check the machine's state before you repeat the command";
     Some(CliError::Refused(Box::new(ErrorBody::new(ErrorCode::OutcomeUnknown.as_str(), message, remedy))))
 }
