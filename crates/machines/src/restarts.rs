@@ -126,7 +126,7 @@ impl Restarts {
         if let Some(machine) = &known {
             let id = machine.forked.id;
             if machine.is_live() {
-                return Err(is_running(id));
+                return Err(still_running(id));
             }
 
             let deadline = Instant::now() + STORE_TIMEOUT;
@@ -329,7 +329,7 @@ impl Restarts {
     ) -> Result<(Record, MachineSettings), OperationError> {
         // Another request may have started the machine, or killed it, during the boot.
         if self.local.machine(record.id).is_ok_and(|machine| machine.is_live()) {
-            return Err(is_running(record.id));
+            return Err(still_running(record.id));
         }
         self.check_kept(record.id)?;
 
@@ -390,6 +390,6 @@ fn killed(id: MachineId) -> NodeError {
     NodeError::Ended { id: id.to_string(), reason: Reason::Killed, detail: "killed or replaced during its boot".to_owned() }
 }
 
-fn is_running(id: MachineId) -> OperationError {
+fn still_running(id: MachineId) -> OperationError {
     OperationError::new(ErrorCode::Refused, format!("machine {id} is running"), "only a machine that has ended can be started")
 }

@@ -266,7 +266,9 @@ pub(super) async fn cut_one_way(world: &Arc<World>, host: usize) -> Outcome {
 
         world.hosts.lock().iter_mut().for_each(|host| host.unheard_by.clear());
         repair(world, owner).await?;
-        sleep(BACKGROUND).await;
+
+        // Saves that have failed for long are retried slowly.
+        sleep(TAKEOVER).await;
     }
     acknowledge(world, id).await
 }
