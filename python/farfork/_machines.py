@@ -48,8 +48,8 @@ class Terms(TypedDict, total=False):
     is `NAME:/PATH`, `NAME:/PATH:ro` or `NAME:/PATH:cow`. `wait` is the time in seconds to wait for room, if a quota is reached
     or the cluster is full. `name` needs a single machine, and `env` applies to all programs that are started later.
 
-    With `survive=False`, the machines are not saved to a standby, and end with their node. With `idle`, a machine is paused after
-    that many seconds without requests, traffic or CPU use, and the next request resumes it.
+    With `survive=False`, the machines are not saved to a standby, and end with their node. With `idle`, a machine is
+    paused after that many seconds without requests, traffic or CPU use, and the next request resumes it.
 
     `join` names private networks, and `aliases` are further DNS names of the machines on all of them. A branch cannot join.
 
