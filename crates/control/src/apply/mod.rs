@@ -184,6 +184,7 @@ fn atomically(state: &mut State, change: impl FnOnce(&mut State) -> CommandResul
 /// Turns the state of a cluster that has lost its majority into that of a cluster without members, in which node `new` takes the
 /// place of `survivor`. All earlier members are revoked. `proven` is the digest of the new node's key.
 pub fn recover(state: &mut State, survivor: NodeId, (new, proven): (NodeId, Digest)) {
+    protections::release_writers(state, survivor);
     volumes::hand_over(state, survivor, Some(new));
     protections::hand_over(state, survivor, new);
     let replaced = Replaced { by: new, proven, role: Role::Voter, is_cordoned: false, is_draining: false };

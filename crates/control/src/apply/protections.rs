@@ -67,6 +67,19 @@ pub(super) fn lose_standby(state: &mut State, standby: NodeId) {
     }
 }
 
+/// Ends the protection of the writers of volumes on all nodes but `survivor`. Their nodes bring all flushed writes back when they
+/// join the recovered cluster, and a lock that waits for a standby would keep those writes out of the volume.
+pub(super) fn release_writers(state: &mut State, survivor: NodeId) {
+    let writers = state.volumes.named.values().filter_map(|volume| volume.writer);
+    let elsewhere = Vec::from_iter(writers.filter(|writer| writer.node != survivor));
+
+    for writer in elsewhere {
+        if state.protections.contains_key(&writer.machine) {
+            remove(state, writer.machine);
+        }
+    }
+}
+
 fn protected_by(state: &State, standby: NodeId) -> Vec<MachineId> {
     state.protections.iter().filter(|(_, protection)| protection.standby == standby).map(|(machine, _)| *machine).collect()
 }

@@ -111,11 +111,12 @@ pub(super) fn recover(state: &mut State, name: FullName, digest: Digest, writer:
     let volume = state.volumes.named.get_mut(&(tenant.clone(), name.clone())).ok_or(Refusal::VolumeChanged)?;
     let earlier = volume.writer.replace(writer);
     let published = std::mem::replace(&mut volume.digest, digest);
+    let id = volume.id;
     volume.pending = None;
 
     // A node that has left the cluster brings its writes back if it joins again.
-    if let Some(Writer { node, machine }) = earlier.filter(|earlier| state.nodes.contains_key(&earlier.node)) {
-        let displaced = Displaced { node, machine, volume: volume.id, name, version: ImageKey { tenant, digest }, published };
+    if let Some(Writer { node, machine }) = earlier.filter(|earlier| !has_left(state, earlier.node)) {
+        let displaced = Displaced { node, machine, volume: id, name, version: ImageKey { tenant, digest }, published };
         state.volumes.displaced.insert(displaced);
     }
     prune(&mut state.volumes);
@@ -124,9 +125,20 @@ pub(super) fn recover(state: &mut State, name: FullName, digest: Digest, writer:
 
 /// Ends the locks that a machine has kept for its standby on nodes that have left the cluster.
 pub(super) fn end_orphaned_locks(state: &mut State, machine: MachineId) {
+    let writers = state.volumes.named.values().filter_map(|volume| volume.writer);
+    let orphaned = Vec::from_iter(writers.filter(|writer| writer.machine == machine && has_left(state, writer.node)));
+
     for volume in state.volumes.named.values_mut() {
-        volume.writer.take_if(|writer| writer.machine == machine && !state.nodes.contains_key(&writer.node));
+        volume.writer.take_if(|writer| orphaned.contains(writer));
     }
+}
+
+/// Returns whether a node has left the cluster. One that continues with another's store has not, even before it registers.
+fn has_left(state: &State, node: NodeId) -> bool {
+    let is_successor = state.replaced.values().any(|replaced| replaced.by == node);
+    let is_expected = is_successor && !state.revoked.contains(&node) && !state.removed.contains_key(&node);
+
+    !state.nodes.contains_key(&node) && !is_expected
 }
 
 /// Returns whether `node` is resuming a machine, or is about to start one that moves to it.
